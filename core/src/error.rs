@@ -42,7 +42,7 @@ classify! {
         Self::Refused(error) => error.kind(),
         Self::Query(error) => error.kind(),
         Self::Stopped(error) => error.kind(),
-        Self::InvalidSetting(_) | Self::ForeignPosition | Self::UnsupportedStart | Self::InvalidOffset { .. } => InvalidInput,
+        Self::InvalidSetting(_) | Self::ForeignPosition | Self::UnsupportedStart | Self::UnsupportedFilter | Self::InvalidOffset { .. } => InvalidInput,
         Self::NotRetained { .. } | Self::Missed { .. } => LimitExceeded,
         Self::Damaged { .. } => Io,
         Self::Undecodable { .. } => Incompatible,

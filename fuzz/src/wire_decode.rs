@@ -257,6 +257,14 @@ fn event_replies(input: &[u8]) {
                 // A consumer panics if accepted events do not form a segment.
                 assert!(Segment::from_parts(header, &events.bytes).is_ok());
             }
+            Ok(FollowStep::Filtered(events)) => {
+                assert_eq!(next.replace(events.end.next), Some(events.first));
+                let mut unseen = events.first..events.end.next;
+                for event in events.selected {
+                    assert!(unseen.contains(&event.offset));
+                    unseen.start = event.offset + 1;
+                }
+            }
             Ok(FollowStep::Live | FollowStep::Idle) => {}
             Err(_) => follower.ended(),
         }
@@ -503,7 +511,7 @@ fn event_messages() -> (ClientRequest, Vec<EventReply>) {
     let request = ClientRequest {
         group,
         proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),
-        service: Service::Events(EventStart::At(at(3))),
+        service: Service::Events(EventStart::At(at(3)), None),
     };
     let replies = vec![
         EventReply::Started(at(3)),
@@ -516,6 +524,17 @@ fn event_messages() -> (ClientRequest, Vec<EventReply>) {
             time: consensus::LogTime::default(),
             digests: consensus::events::BatchDigests::default(),
             bytes: Bytes::from_static(b"\x03\0\0\0one\0\0\0\0"),
+        }),
+        EventReply::Filtered(consensus::events::FilteredEvents {
+            first: 9,
+            end: at(12),
+            before: consensus::events::EventDigest::default(),
+            after: consensus::events::EventDigest::default(),
+            selected: vec![consensus::events::SelectedEvent {
+                offset: 10,
+                time: consensus::LogTime::default().wall,
+                message: Bytes::from_static(b"two"),
+            }],
         }),
         EventReply::Live,
     ];

@@ -141,8 +141,8 @@ impl<T> History<T> {
         }
     }
 
-    /// Adds the changes of the command at `index`, which count for `bytes`, and evicts the oldest
-    /// entries if a limit is exceeded.
+    /// Adds the changes of the command at `index`, which count for `bytes`. The history can exceed
+    /// its limits until the next [eviction](Self::evict).
     pub fn push(&mut self, index: Index, bytes: usize, changes: Vec<T>) {
         self.begin(index.previous());
         if changes.is_empty() {
@@ -155,28 +155,32 @@ impl<T> History<T> {
             changes: changes.into(),
             bytes,
         }));
-        self.evict();
     }
 
     /// Sets the limit on the size in bytes, which never exceeds 16 MiB.
     pub(crate) fn set_limit(&mut self, bytes: usize) {
         self.bytes_max = bytes.min(BYTES_MAX);
-        self.evict();
     }
 
-    fn evict(&mut self) {
-        // The newest entry may exceed the size limit, because even a prompt watch would lag
-        // without it. It shares most of its memory with the state.
-        while self.changes > CHANGES_MAX || (self.bytes > self.bytes_max && self.entries.len() > 1)
-        {
-            let Some(dropped) = self.entries.pop_front() else {
+    /// Removes and returns the oldest entries that exceed a limit. The idle watches must have been
+    /// [matched](crate::WatchTable::dispatch) before, or all of them would lag.
+    pub fn evict(&mut self) -> Vec<Arc<HistoryEntry<T>>> {
+        let newest = self.entries.back().map(|entry| entry.index);
+        let mut evicted = Vec::new();
+        while let Some(oldest) = self.entries.front() {
+            // The newest version may exceed the size limit, because even a prompt watch would lag
+            // without it. It shares most of its memory with the state.
+            let is_too_large = self.bytes > self.bytes_max && Some(oldest.index) != newest;
+            if self.changes <= CHANGES_MAX && !is_too_large {
                 break;
-            };
-            self.changes -= dropped.changes.len();
-            self.bytes -= dropped.bytes;
+            }
+            self.changes -= oldest.changes.len();
+            self.bytes -= oldest.bytes;
             self.first += 1;
-            self.after = Some(dropped.index);
+            self.after = Some(oldest.index);
+            evicted.extend(self.entries.pop_front());
         }
+        evicted
     }
 
     /// Records a gap because the state was replaced, for example by a snapshot.
@@ -274,6 +278,7 @@ mod tests {
     fn eviction_leaves_a_gap() {
         let mut history = history(&[1]);
         history.push(Index(2), 1, vec![0; CHANGES_MAX]);
+        history.evict();
         assert_eq!(
             (history.above(Index::ZERO), history.above(Index(1))),
             (None, Some(1))
@@ -281,6 +286,7 @@ mod tests {
         assert!(history.get(0).is_none());
         history.push(Index(3), BYTES_MAX, vec![3]);
         history.push(Index(4), 1, vec![4]);
+        history.evict();
         assert_eq!(
             (history.above(Index(2)), history.above(Index(3))),
             (None, Some(3))
@@ -333,12 +339,15 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_entry_may_exceed_the_size_limit() {
+    fn the_newest_version_may_exceed_the_size_limit() {
         let mut history = history(&[1]);
         history.set_limit(1_000);
         history.push(Index(2), 2_000, vec![2]);
-        assert_eq!((history.after, history.bytes), (Some(Index(1)), 2_000));
+        history.push(Index(2), 2_000, vec![2]);
+        history.evict();
+        assert_eq!((history.after, history.bytes), (Some(Index(1)), 4_000));
         history.push(Index(3), 1, vec![3]);
+        history.evict();
         assert_eq!((history.after, history.bytes), (Some(Index(2)), 1));
     }
 

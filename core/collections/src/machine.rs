@@ -13,7 +13,7 @@ use super::codec::{Decoder, ElementDecodeError};
 use super::collection::Collection;
 use super::command::{Command, Outcome, Response};
 use super::contents::{AnyChange, Contents, Map};
-use super::history::{ChangeCollector, History};
+use super::history::{ChangeCollector, History, HistoryEntry};
 use super::leases::LeaseTable;
 use super::snapshot::{self, FrozenContents, Metadata};
 
@@ -106,6 +106,11 @@ impl CollectionMachine {
     /// Limits the size of the [history](Self::history) in bytes.
     pub fn limit_history(&mut self, bytes: usize) {
         self.history.set_limit(bytes);
+    }
+
+    /// See [`History::evict`].
+    pub fn evict_history(&mut self) -> Vec<Arc<HistoryEntry<AnyChange>>> {
+        self.history.evict()
     }
 
     /// Sets the log index of the current state. If the state was replaced, the history resumes

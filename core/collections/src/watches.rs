@@ -3,12 +3,16 @@
 //! A watch is *idle* if the history has no change for it. An idle watch is listed in an interval
 //! tree, and its position is implicitly the end of the history. A write therefore visits only the
 //! watches that it concerns, like a write to the synced watchers of etcd.
+//!
+//! A watch can have a *target* version. It then reports when it has no further change up to that
+//! version, like a progress notification of etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::task::Waker;
 
 use rb_interval_map::{Interval, IntervalMap};
+use smalti_base::mutant;
 use smalti_consensus::{Generation, Index, Version};
 
 use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange};
@@ -30,6 +34,8 @@ pub enum WatchItem {
     Changes(Version, Vec<AnyChange>),
     /// Changes were missed. The watch continues after this version, which is the published one.
     Lagged(Version),
+    /// The watch has no further change up to this version, which is its target or a later one.
+    Reached(Version),
 }
 
 /// A point between two keys.
@@ -61,6 +67,8 @@ struct Cursor {
     generation: Option<Generation>,
     /// The sequence number of the next history entry, once it is known.
     next: Option<u64>,
+    /// The version whose arrival the watch reports.
+    target: Option<Version>,
 }
 
 impl Cursor {
@@ -72,7 +80,8 @@ impl Cursor {
         };
         // The log indexes of two generations are not comparable. A gap in the history does not
         // always reveal a switch, because the new generation can begin with the same state.
-        if self.generation.is_some_and(|it| it != now.generation) {
+        let generations = [self.generation, self.target.map(|it| it.generation)];
+        if generations.iter().flatten().any(|it| *it != now.generation) {
             return Err(now);
         }
         let first = self.next.or_else(|| history.above(self.since));
@@ -87,16 +96,43 @@ impl Cursor {
         Ok(None)
     }
 
+    /// Returns whether the watch has reached its target, if its next change is at `next` or later.
+    fn has_reached(&self, next: Index) -> bool {
+        // Safety: a controller would act on a cache that lacks the changes of the target itself.
+        let is_early = |it: Version| it.index == next && mutant!(WatchEndsBeforeTarget);
+        self.target
+            .is_some_and(|it| it.index < next || is_early(it))
+    }
+
+    fn has_item(&mut self, published @ (_, now): Published<'_>) -> bool {
+        self.seek(published) != Ok(None)
+            || now.is_some_and(|now| self.has_reached(now.index.next()))
+    }
+
     fn take(&mut self, published @ (history, now): Published<'_>) -> Option<WatchItem> {
         let first = match self.seek(published) {
-            Ok(first) => first?,
+            Ok(first) => first,
             Err(now) => {
-                (self.since, self.next) = (now.index, Some(history.end()));
+                self.since = now.index;
+                self.next = Some(history.end());
                 self.generation = Some(now.generation);
+                self.target = None;
                 return Some(WatchItem::Lagged(now));
             }
         };
-        let (generation, index) = (now?.generation, history.get(first)??.index);
+        let generation = now?.generation;
+        let index = match first {
+            Some(first) => history.get(first)??.index,
+            None => now?.index.next(),
+        };
+        if self.has_reached(index) {
+            self.target = None;
+            self.generation = Some(generation);
+            // This node may be behind the requested start version.
+            let index = index.previous().max(self.since);
+            return Some(WatchItem::Reached(Version { generation, index }));
+        }
+        let first = first?;
         // A log entry is published as a whole, so the history contains all commands of a version.
         let entries = (first..).map_while(|number| history.get(number)?);
         let entries = entries.take_while(|entry| entry.index == index);
@@ -123,6 +159,8 @@ pub struct WatchTable {
     last_id: u64,
     /// The idle watches by their keys. Those with an empty range are absent.
     idle: IntervalMap<Cut, BTreeSet<WatchId>>,
+    /// The idle watches that have a target, by its index.
+    targets: BTreeSet<(Index, WatchId)>,
     /// The watchers that have ready watches, but have found the history unavailable.
     blocked: BTreeSet<WatcherId>,
     /// The watchers that report their progress, each with whether a report is due.
@@ -169,10 +207,21 @@ impl WatchTable {
             since: since.map_or(Index::ZERO, |since| since.index),
             generation: since.map(|since| since.generation),
             next: None,
+            target: None,
         };
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.cursors.insert(number, cursor);
             watcher.ready.insert(number);
+        }
+    }
+
+    /// Replaces the target of a watch, which is then ready until it is [settled](Self::settle). The
+    /// target ends with the next [`Reached`](WatchItem::Reached) or [`Lagged`](WatchItem::Lagged).
+    pub fn set_target(&mut self, watch @ (id, number): WatchId, target: Option<Version>) {
+        self.make_ready(watch, self.dispatched.1);
+        let watcher = self.watchers.get_mut(&id);
+        if let Some(cursor) = watcher.and_then(|it| it.cursors.get_mut(&number)) {
+            cursor.target = target;
         }
     }
 
@@ -205,9 +254,11 @@ impl WatchTable {
         if let Some(watcher) = self.watchers.get_mut(&id)
             && let Some(cursor) = watcher.cursors.get_mut(&number)
             && watcher.ready.contains(&number)
-            && cursor.seek(published) == Ok(None)
+            && !cursor.has_item(published)
         {
             watcher.ready.remove(&number);
+            self.targets
+                .extend(cursor.target.map(|it| (it.index, watch)));
             if let Some(keys) = interval(&cursor.keys) {
                 self.idle
                     .entry(keys)
@@ -230,9 +281,9 @@ impl WatchTable {
     }
 
     /// Finds the idle watches that the new entries concern, and returns the wakers to wake. Must be
-    /// called whenever the published history or generation has changed.
+    /// called whenever the published history or version has changed, and before each eviction.
     #[must_use]
-    pub fn dispatch(&mut self, (history, now): Published<'_>) -> Vec<Waker> {
+    pub fn dispatch(&mut self, published @ (history, now): Published<'_>) -> Vec<Waker> {
         let reached = (now.map(|now| now.generation), history.end());
         let (generation, first) = std::mem::replace(&mut self.dispatched, reached);
         if self.watchers.is_empty() {
@@ -241,12 +292,22 @@ impl WatchTable {
         let mut woken = std::mem::take(&mut self.blocked);
         if generation != reached.0 || history.get(first).is_none() {
             self.make_all_ready(first, &mut woken);
+            // The first write to a collection sets the generation, and concerns only some watches.
+            for id in &woken {
+                self.settle_all(*id, published);
+            }
         } else {
             let entries = (first..).map_while(|number| Some((number, history.get(number)??)));
             for (number, entry) in entries {
                 self.unreported += history.share_of(entry);
                 self.dispatch_entry(number, entry, &mut woken);
             }
+        }
+        while let Some((index, watch)) = self.targets.first().copied()
+            && now.is_some_and(|now| index <= now.index)
+        {
+            self.make_ready(watch, history.end());
+            woken.insert(watch.0);
         }
         // A client resumes at another member from its last report, so that member must still have
         // the changes since then.
@@ -259,6 +320,13 @@ impl WatchTable {
         }
         let waker = |id| self.watchers.get_mut(&id)?.waker.take();
         woken.into_iter().filter_map(waker).collect()
+    }
+
+    fn settle_all(&mut self, id: WatcherId, published: Published<'_>) {
+        let ready = self.watchers.get(&id).map(|it| it.ready.clone());
+        for number in ready.unwrap_or_default() {
+            self.settle((id, number), published);
+        }
     }
 
     fn dispatch_entry(
@@ -282,6 +350,7 @@ impl WatchTable {
 
     fn make_all_ready(&mut self, next: u64, woken: &mut BTreeSet<WatcherId>) {
         self.idle = IntervalMap::new();
+        self.targets.clear();
         let has_idle = |(_, it): &(_, &mut Watcher)| it.ready.len() < it.cursors.len();
         for (id, watcher) in self.watchers.iter_mut().filter(has_idle) {
             woken.insert(*id);
@@ -300,6 +369,9 @@ impl WatchTable {
             && watcher.ready.insert(number)
         {
             cursor.next = cursor.next.map(|_| next);
+            if let Some(target) = cursor.target {
+                self.targets.remove(&(target.index, watch));
+            }
             if let Some(keys) = interval(&cursor.keys)
                 && let Some(watches) = self.idle.get_mut(&keys)
                 && watches.remove(&watch)
@@ -348,15 +420,18 @@ mod tests {
             }
             self.now = version(generation, index);
             drop(self.table.dispatch((&self.history, self.now)));
+            self.history.evict();
         }
 
-        /// Returns the keys of each available version, with `None` for each gap.
+        /// Returns the keys of each available version, with `None` for each gap and no keys for a
+        /// reached target.
         fn drain(&mut self, watch: WatchId) -> Vec<Option<Vec<u64>>> {
             let key = |change: &AnyChange| *change.key().unwrap().get::<u64>();
             let items = std::iter::from_fn(|| self.table.next(watch, (&self.history, self.now)));
             Vec::from_iter(items.map(|item| match item {
                 WatchItem::Changes(_, changes) => Some(changes.iter().map(key).collect()),
                 WatchItem::Lagged(_) => None,
+                WatchItem::Reached(_) => Some(Vec::new()),
             }))
         }
     }
@@ -403,6 +478,48 @@ mod tests {
             replica.drain(watch),
             [Some(vec![20, 21, 22]), Some(vec![30])]
         );
+    }
+
+    fn only(key: u64) -> KeyRange {
+        let bound = Bound::Included(AnyKey::new(key));
+        (bound.clone(), bound)
+    }
+
+    #[test]
+    fn a_target_is_reported_after_its_changes_and_before_later_ones() {
+        let mut replica = Replica::default();
+        let watch = replica.watch(ALL_KEYS, None);
+        replica.write(1, 2, &[&[20]]);
+        replica.write(1, 3, &[&[30]]);
+        replica.table.set_target(watch, version(1, 2));
+        let expected = [vec![20], vec![], vec![30]].map(Some);
+        assert_eq!(replica.drain(watch), expected);
+    }
+
+    #[test]
+    fn a_watch_stays_idle_until_the_version_reaches_its_target() {
+        let mut replica = Replica::default();
+        replica.write(1, 2, &[&[20]]);
+        let watch = replica.watch(only(7), replica.now);
+        replica.table.set_target(watch, version(1, 4));
+        assert_eq!(replica.drain(watch), []);
+        replica.write(1, 3, &[&[30]]);
+        assert_eq!(replica.table.first_ready(watch.0), None);
+        replica.write(1, 4, &[]);
+        assert_eq!(replica.drain(watch), [Some(vec![])]);
+        replica.table.set_target(watch, version(2, 1));
+        assert_eq!(replica.drain(watch), [None], "another generation lags");
+    }
+
+    #[test]
+    fn writes_beyond_the_capacity_lag_only_the_watches_of_their_keys() {
+        let mut replica = Replica::default();
+        let [other, written] = [7, 1].map(|key| replica.watch(only(key), None));
+        for index in [2, 3] {
+            replica.write(1, index, &[&[1; 10_000], &[2; 10_000], &[3; 10_000]]);
+            assert_eq!(replica.drain(other), []);
+            assert_eq!(replica.drain(written), [None]);
+        }
     }
 
     #[test]

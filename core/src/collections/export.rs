@@ -228,7 +228,15 @@ impl GatewayWatches {
         let (mut answer, mut part) = (ReadAnswer::default(), Vec::new());
         let (mut next, mut size, mut sent) = (Some(first), 0, 0);
         // If changes were missed after the first item, the client's next request learns of that.
-        while let Some(WatchItem::Changes(version, changes)) = next {
+        while let Some(item) = next {
+            let (version, changes) = match item {
+                WatchItem::Changes(version, changes) => (version, changes),
+                WatchItem::Lagged(_) => break,
+                WatchItem::Reached(version) => {
+                    answer.version = Some(version);
+                    break;
+                }
+            };
             let rows = Vec::from_iter(changes.iter().map(|change| Row::of(change, true)));
             let len = rows.iter().map(size_of_row).sum::<usize>();
             // A version is never split, so one that fits in no part counts as missed.
@@ -258,6 +266,10 @@ impl ClientWatches for GatewayWatches {
         let keys = self.types.keys(&wire::decode(keys)?)?;
         self.shared.snapshot.add_watch((self.id, id), keys, since);
         Ok(())
+    }
+
+    fn set_target(&mut self, id: u64, target: Version) {
+        (self.shared.snapshot).set_watch_target((self.id, id), Some(target));
     }
 
     fn remove(&mut self, id: u64) {

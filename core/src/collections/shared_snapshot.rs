@@ -39,6 +39,10 @@ pub(super) struct PublishedState {
     version: Option<Version>,
     /// Like `version`, but also of contents that are hidden because of an undecodable value.
     latest: Option<Version>,
+    /// The version that the member has applied, even if nothing has been written.
+    applied: Option<Version>,
+    /// Whether a watch has had a target, so that the version advances even without a write.
+    has_had_target: bool,
     is_hidden: bool,
     watches: WatchTable,
     /// See [`CollectionMachine::unverified_keys`].
@@ -72,6 +76,8 @@ impl SharedSnapshot {
                 machine: Some(Box::new(machine)),
                 version: None,
                 latest: None,
+                applied: None,
+                has_had_target: false,
                 is_hidden: false,
                 watches: WatchTable::default(),
                 view: None,
@@ -111,8 +117,9 @@ impl SharedSnapshot {
 
     /// Publishes the contents of `machine` at `version`, and wakes the conditions and the watches
     /// that are concerned.
-    pub(super) fn publish(&self, machine: Box<CollectionMachine>, version: Option<Version>) {
+    pub(super) fn publish(&self, mut machine: Box<CollectionMachine>, version: Option<Version>) {
         let mut state = self.lock();
+        state.applied = version;
         (state.latest, state.is_hidden) = (version, machine.is_hidden());
         // Reads continue to see the earlier contents, so their version must not advance.
         if !state.is_hidden {
@@ -124,32 +131,22 @@ impl SharedSnapshot {
         // data.
         let previous = (state.view.take(), state.history.take());
         let woken = state.watches.dispatch((machine.history(), version));
+        let evicted = machine.evict_history();
         state.machine = Some(machine);
         self.release(state);
         woken.into_iter().for_each(Waker::wake);
-        drop(previous);
+        drop((previous, evicted));
     }
 
-    /// Advances the version of the unchanged contents, which wakes only the watches of another
-    /// generation. The version remains `None` if nothing has been written.
+    /// Advances the version of the unchanged contents, which wakes only the watches that have
+    /// reached their target or belong to another generation. The version remains `None` if nothing
+    /// has been written.
     pub(super) fn advance_version(&self, version: Option<Version>) {
-        let mut guard = self.lock();
-        let state = &mut *guard;
-        if state.latest.is_none() || version.is_none() {
-            return;
-        }
-        state.latest = version;
-        if !state.is_hidden {
-            state.version = version;
-            state
-                .view
-                .iter_mut()
-                .for_each(|view| view.version = version);
-        }
-        let history = state.machine.as_ref().map(|machine| machine.history());
-        let woken = history.map(|history| state.watches.dispatch((history, version)));
-        drop(guard);
-        woken.into_iter().flatten().for_each(Waker::wake);
+        let mut state = self.lock();
+        state.applied = version;
+        let woken = state.advance_version();
+        drop(state);
+        woken.into_iter().for_each(Waker::wake);
     }
 
     /// Takes back the state machine of a member that has failed.
@@ -267,6 +264,18 @@ impl SharedSnapshot {
         });
     }
 
+    /// See [`WatchTable::set_target`].
+    pub(super) fn set_watch_target(&self, id: WatchId, target: Option<Version>) {
+        let mut state = self.lock();
+        state.watches.set_target(id, target);
+        // Liveness: a member that has saved or installed a snapshot has a version even without a
+        // write, and may have provided the target.
+        let is_first = target.is_some() && !std::mem::replace(&mut state.has_had_target, true);
+        let woken = is_first.then(|| state.advance_version());
+        drop(state);
+        woken.into_iter().flatten().for_each(Waker::wake);
+    }
+
     /// Returns a counter that increases whenever new contents are published.
     pub(super) const fn published(&self) -> &watch::Sender<u64> {
         &self.published
@@ -278,6 +287,21 @@ impl SharedSnapshot {
 }
 
 impl PublishedState {
+    /// Publishes the applied version, and returns the wakers of the watches that this concerns.
+    fn advance_version(&mut self) -> Vec<Waker> {
+        let version = self.applied;
+        if (self.latest.is_none() && !self.has_had_target) || version.is_none() {
+            return Vec::new();
+        }
+        self.latest = version;
+        if !self.is_hidden {
+            self.version = version;
+            self.view.iter_mut().for_each(|view| view.version = version);
+        }
+        let history = self.machine.as_ref().map(|machine| machine.history());
+        history.map_or_else(Vec::new, |it| self.watches.dispatch((it, version)))
+    }
+
     /// Returns the view, creating it if necessary. Returns `None` if the member holds the state
     /// machine and no view exists.
     fn view(&mut self) -> Option<ErasedView> {

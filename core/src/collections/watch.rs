@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,6 +15,7 @@ use smalti_base::wire;
 use smalti_collections::remote::{CollectionReply, EncodedRange};
 use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem};
 use smalti_consensus::Version;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::access::CollectionAccess;
@@ -73,21 +75,22 @@ impl<T> std::error::Error for Lagged<T> {}
 
 type Watched<T> = Result<Changed<T>, Lagged<T>>;
 
+/// The next item of a watch, or `None` if the watch has reached its target.
+type NextItem<T> = Result<Option<Watched<T>>, QueryError>;
+
 /// Converts each change of `item`.
-fn convert<T, U>(
-    item: Watched<T>,
-    convert: impl Fn(T) -> Result<U, QueryError>,
-) -> Result<Watched<U>, QueryError> {
+fn convert<T, U>(item: NextItem<T>, convert: impl Fn(T) -> Result<U, QueryError>) -> NextItem<U> {
     let all = |changes: Vec<T>| changes.into_iter().map(convert).collect::<Result<_, _>>();
-    Ok(match item {
-        Ok(Changed { version, changes }) => Ok(Changed {
+    Ok(match item? {
+        None => None,
+        Some(Ok(Changed { version, changes })) => Some(Ok(Changed {
             version,
             changes: all(changes)?,
-        }),
-        Err(Lagged { version, contents }) => Err(Lagged {
+        })),
+        Some(Err(Lagged { version, contents })) => Some(Err(Lagged {
             version,
             contents: all(contents)?,
-        }),
+        })),
     })
 }
 
@@ -101,10 +104,10 @@ fn convert<T, U>(
 /// A write does not wake the watches of other keys. The clients of one node have at most 32,768
 /// watches, each of which counts once for every 128 bytes of its bounds. A member has no limit.
 ///
-/// Each member retains its latest 16,384 changes, in at most 16 MiB of memory. The watch yields
-/// [`Lagged`] if the next change that it needs is no longer retained, if writes to any keys that
-/// are applied together exceed these limits, if the member has caught up from a snapshot or has had
-/// an undecodable value, or after a restore or a [generation
+/// Each member retains its latest 16,384 changes, in at most 16 MiB of memory, which the node's
+/// collections share. The watch yields [`Lagged`] if the next change that it needs is no longer
+/// retained, if a single write or batch to any keys exceeds these limits, if the member has caught
+/// up from a snapshot or has had an undecodable value, or after a restore or a [generation
 /// change](crate::groups::GenerationChange).
 ///
 /// # Examples
@@ -123,7 +126,11 @@ fn convert<T, U>(
 /// ```
 #[must_use = "streams do nothing unless polled"]
 #[doc(alias("changes"))]
-pub struct Watch<T>(Source<T>);
+pub struct Watch<T> {
+    source: Source<T>,
+    /// The last target that the watch has reached, or that a [`Lagged`] has replaced.
+    reached: Option<Version>,
+}
 
 type RowDecoder<T> = Box<dyn Fn(Row) -> Result<T, QueryError> + Send + Sync>;
 
@@ -134,8 +141,15 @@ enum Source<T> {
 }
 
 impl<T> Watch<T> {
+    const fn new(source: Source<T>) -> Self {
+        Self {
+            source,
+            reached: None,
+        }
+    }
+
     pub(super) const fn of_member(watch: MemberWatch, convert: fn(AnyChange) -> T) -> Self {
-        Self(Source::Member(watch, convert))
+        Self::new(Source::Member(watch, convert))
     }
 
     pub(super) fn of_client(
@@ -144,7 +158,7 @@ impl<T> Watch<T> {
         since: Option<Version>,
         decode: impl Fn(Row) -> Result<T, QueryError> + Send + Sync + 'static,
     ) -> Self {
-        Self(
+        Self::new(
             match keys.and_then(|keys| ClientWatch::new(access, keys, since)) {
                 Ok(watch) => Source::Client(watch, Box::new(decode)),
                 Err(error) => Source::Ended(reported(access, error)),
@@ -171,7 +185,59 @@ impl<T> Watch<T> {
     /// # }
     /// ```
     pub async fn next(&mut self) -> Option<Result<Changed<T>, Lagged<T>>> {
-        std::future::poll_fn(|cx| self.poll(cx)).await
+        poll_fn(|cx| self.poll(cx, None)).await.ok()?
+    }
+
+    /// Like [`next`](Self::next), but returns `Ok(None)` once the watch has yielded all changes up
+    /// to `version`. Later changes remain for the following calls.
+    ///
+    /// Use this method to bring a cache up to the version of a read or a write. That version may
+    /// have no item, because failed conditions, elections and writes to other keys advance it too.
+    /// The method waits without a time limit until the member or the gateway has the version, and
+    /// a client needs one round trip. `None` is the version of a collection without a write.
+    ///
+    /// If changes were missed, the last item is a [`Lagged`] with the current contents. The same
+    /// applies if `version` belongs to another generation. If the contents are older than `version`
+    /// in the same generation, the remaining changes follow them.
+    ///
+    /// # Errors
+    /// Fails with the [reason](Self::stop_reason) if the watch has ended.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: MapReader<String, u64>) -> Result<(), smalti::Error> {
+    /// let mut watch = prices.watch(None);
+    /// let version = prices.strong().await?.version();
+    /// while let Some(next) = watch.next_until(version).await? {
+    ///     println!("{next:?}");
+    /// }
+    /// println!("the watch has caught up");
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("progress", "catch_up"))]
+    pub async fn next_until(
+        &mut self,
+        version: impl Into<Option<Version>>,
+    ) -> Result<Option<Result<Changed<T>, Lagged<T>>>, QueryError> {
+        let Some(target) = version.into().filter(|it| self.reached != Some(*it)) else {
+            return self.stop_reason().map_or(Ok(None), Err);
+        };
+        let item = poll_fn(|cx| self.poll(cx, Some(target))).await?;
+        let is_last = match &item {
+            None => true,
+            Some(Ok(changed)) => changed.version == target,
+            Some(Err(Lagged { version, .. })) => {
+                version.generation != target.generation || version.index >= target.index
+            }
+        };
+        if is_last {
+            self.reached = Some(target);
+        }
+        Ok(item)
     }
 
     /// Returns why the watch has ended, or `None` if it has not ended.
@@ -186,24 +252,24 @@ impl<T> Watch<T> {
     /// See [`Watch`].
     #[must_use]
     pub fn stop_reason(&self) -> Option<QueryError> {
-        match &self.0 {
+        match &self.source {
             Source::Ended(reason) => Some(reason.clone()),
             Source::Member(..) | Source::Client(..) => None,
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Watched<T>>> {
-        let item = match &mut self.0 {
+    fn poll(&mut self, cx: &mut Context<'_>, target: Option<Version>) -> Poll<NextItem<T>> {
+        let item = match &mut self.source {
             Source::Member(watch, change) => {
-                ready!(watch.poll(cx)).and_then(|item| convert(item, |it| Ok(change(it))))
+                convert(ready!(watch.poll(cx, target)), |it| Ok(change(it)))
             }
             Source::Client(watch, decode) => {
-                let item = ready!(watch.poll(cx)).and_then(|item| convert(item, &*decode));
+                let item = convert(ready!(watch.poll(cx, target)), &*decode);
                 item.map_err(|error| reported(&watch.access, error))
             }
-            Source::Ended(_) => return Poll::Ready(None),
+            Source::Ended(reason) => return Poll::Ready(Err(reason.clone())),
         };
-        Poll::Ready(item.map_err(|reason| self.0 = Source::Ended(reason)).ok())
+        Poll::Ready(item.inspect_err(|reason| self.source = Source::Ended(reason.clone())))
     }
 }
 
@@ -220,7 +286,7 @@ impl<T> Stream for Watch<T> {
     type Item = Result<Changed<T>, Lagged<T>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll(cx)
+        self.poll(cx, None).map(|item| item.ok()?)
     }
 }
 
@@ -235,6 +301,8 @@ pub(super) struct MemberWatch {
     shared: Arc<MemberShared>,
     id: WatchId,
     keys: KeyRange,
+    /// The target that the table has.
+    target: Option<Version>,
     stop: Waiter,
 }
 
@@ -255,18 +323,24 @@ impl MemberWatch {
             shared,
             id,
             keys,
+            target: None,
             stop,
         }
     }
 
-    fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<Watched<AnyChange>, QueryError>> {
+    fn poll(&mut self, cx: &Context<'_>, target: Option<Version>) -> Poll<NextItem<AnyChange>> {
+        let snapshot = &self.shared.snapshot;
+        if std::mem::replace(&mut self.target, target) != target {
+            snapshot.set_watch_target(self.id, target);
+        }
         // Read the status first, so that changes that precede the stop are not missed.
         let stopped = self.stop.register(cx);
-        let next = self.shared.snapshot.with_watches(|table, published| {
+        let next = snapshot.with_watches(|table, published| {
             let next = published.filter(|it| !it.is_hidden).and_then(|published| {
                 Some(match table.next(self.id, published.changes)? {
-                    WatchItem::Changes(version, changes) => Ok(Changed { version, changes }),
-                    WatchItem::Lagged(version) => Err((version, (published.view)()?)),
+                    WatchItem::Changes(version, changes) => Some(Ok(Changed { version, changes })),
+                    WatchItem::Lagged(version) => Some(Err((version, (published.view)()?))),
+                    WatchItem::Reached(_) => None,
                 })
             });
             next.ok_or_else(|| table.wait(self.id.0, cx.waker()))
@@ -276,9 +350,14 @@ impl MemberWatch {
                 Poll::Ready(Err(QueryError::Stopped(it)))
             });
         };
-        Poll::Ready(Ok(next.map_err(|(version, view)| Lagged {
-            version,
-            contents: view.contents.as_changes(self.keys.clone()).collect(),
+        if !matches!(next, Some(Ok(_))) {
+            self.target = None;
+        }
+        Poll::Ready(Ok(next.map(|next| {
+            next.map_err(|(version, view)| Lagged {
+                version,
+                contents: view.contents.as_changes(self.keys.clone()).collect(),
+            })
         })))
     }
 }
@@ -298,7 +377,11 @@ struct ClientWatch {
     /// The encoding of an [`EncodedRange`].
     keys: Bytes,
     received: VecDeque<Watched<Row>>,
+    /// The version after the received items.
+    since: Option<Version>,
     request: BoxFuture<'static, WatchedRows>,
+    /// The target of `request`.
+    target: Option<Version>,
     /// Follows `request`, so that the gateway learns of the cancellation before the next watch.
     slot: WatchSlot,
 }
@@ -309,41 +392,31 @@ impl ClientWatch {
         keys: EncodedRange,
         since: Option<Version>,
     ) -> Result<Self, QueryError> {
-        let keys = wire::encode(&keys).expect("byte strings can always be encoded");
-        let (slot, keys) = (access.access.watch_slot(keys.len())?, Bytes::from(keys));
+        let keys = Bytes::from(wire::encode(&keys).expect("byte strings can always be encoded"));
+        let mut slot = access.access.watch_slot(keys.len())?;
         Ok(Self {
-            request: Self::request(access, &slot, &keys, since),
+            request: Self::request(access, &mut slot, &keys, since),
             access: access.clone(),
             keys,
             received: VecDeque::new(),
+            since,
+            target: None,
             slot,
         })
     }
 
     fn request(
         access: &Arc<CollectionAccess>,
-        slot: &WatchSlot,
+        slot: &mut WatchSlot,
         keys: &Bytes,
         since: Option<Version>,
     ) -> BoxFuture<'static, WatchedRows> {
-        let (answer, reloads) = (slot.request(keys.clone(), since), slot.reloads());
-        let (access, keys) = (access.clone(), keys.clone());
+        let answer = slot.request(keys.clone(), since);
+        let reloading = reload_in_task(access.clone(), slot.reloads(), keys.clone());
         Box::pin(async move {
             let answer = answer.await?;
             let Some(last) = answer.version else {
-                // The application may stop polling this future, which must then retain no permit.
-                let (cancelled, (reply, reloaded)) = (CancellationToken::new(), oneshot::channel());
-                let (_guard, commands) = (
-                    cancelled.clone().drop_guard(),
-                    access.access.commands.clone(),
-                );
-                let task = cancelled.run_until_cancelled_owned(async move {
-                    let _permit = reloads.acquire().await;
-                    let keys = wire::decode(&keys).expect("the watch has encoded its keys");
-                    let _ = reply.send(reload(&access, keys).await);
-                });
-                commands.tasks.spawn("reload a watch", task.map(drop));
-                return (reloaded.await).unwrap_or(Err(QueryError::Stopped(Stopped::ShutDown)));
+                return reloading.await;
             };
             let versions = decode_parts(answer)?
                 .into_iter()
@@ -356,16 +429,69 @@ impl ClientWatch {
         })
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Watched<Row>, QueryError>> {
+    fn poll(&mut self, cx: &mut Context<'_>, target: Option<Version>) -> Poll<NextItem<Row>> {
         loop {
+            if target.is_some_and(|target| self.pursue(target)) {
+                return Poll::Ready(Ok(None));
+            }
             if let Some(item) = self.received.pop_front() {
-                return Poll::Ready(Ok(item));
+                return Poll::Ready(Ok(Some(item)));
             }
             let (items, since) = ready!(self.request.as_mut().poll(cx))?;
             self.received = items;
-            self.request = Self::request(&self.access, &self.slot, &self.keys, since);
+            self.since = since;
+            self.request = Self::request(&self.access, &mut self.slot, &self.keys, self.since);
+            self.target = None;
         }
     }
+
+    /// Returns whether all changes up to `target` have been yielded. If not, ensures that the
+    /// received items or the request lead there.
+    fn pursue(&mut self, target: Version) -> bool {
+        match self.received.front() {
+            Some(Err(_)) => false,
+            Some(Ok(next)) if next.version.generation == target.generation => {
+                next.version.index > target.index
+            }
+            Some(Ok(_)) => {
+                self.received.clear();
+                self.since = None;
+                let reloads = self.slot.reloads();
+                let reloading = reload_in_task(self.access.clone(), reloads, self.keys.clone());
+                self.request = Box::pin(reloading);
+                false
+            }
+            None => {
+                let is_reached = self.since.is_some_and(|since| {
+                    since.generation == target.generation && since.index >= target.index
+                });
+                if !is_reached && self.target.replace(target) != Some(target) {
+                    self.slot.set_target(target);
+                }
+                is_reached
+            }
+        }
+    }
+}
+
+/// Runs [`reload`] in a task. The application may stop polling this future, which must then retain
+/// none of the `permits`.
+async fn reload_in_task(
+    access: Arc<CollectionAccess>,
+    permits: Arc<Semaphore>,
+    keys: Bytes,
+) -> WatchedRows {
+    let cancelled = CancellationToken::new();
+    let _guard = cancelled.clone().drop_guard();
+    let (reply, reloaded) = oneshot::channel();
+    let commands = access.access.commands.clone();
+    let task = cancelled.run_until_cancelled_owned(async move {
+        let _permit = permits.acquire().await;
+        let keys = wire::decode(&keys).expect("the watch has encoded its keys");
+        let _ = reply.send(reload(&access, keys).await);
+    });
+    commands.tasks.spawn("reload a watch", task.map(drop));
+    (reloaded.await).unwrap_or(Err(QueryError::Stopped(Stopped::ShutDown)))
 }
 
 /// Reads the contents of a watch that has lagged, however long that takes.

@@ -10,6 +10,7 @@ pub use crate::collections::export::CollectionKind;
 pub use crate::collections::raw::RawClient;
 use crate::groups::{Consistency, Gateway, GroupCredentials};
 use crate::logs::{Log, LogError, OutputConsumerBuilder};
+use crate::streams::{Consumer, ConsumerFeed};
 use crate::{Datum, Error, Network};
 
 /// Connects a client to a group of which only the id is known.
@@ -57,4 +58,11 @@ pub fn outputs<E: Datum>(network: &Network, gateway: &Gateway) -> OutputConsumer
     let (groups, credentials) = (network.groups().clone(), gateway.credentials().clone());
     let name = groups.name_of(credentials.group());
     OutputConsumerBuilder::new(Ok((groups, name, credentials)))
+}
+
+/// Returns the offset at the position of a log's consumer, or `None` before its first subscription.
+#[must_use]
+pub fn next_offset<E>(consumer: &Consumer<E>) -> Option<u64> {
+    let key = ConsumerFeed::position_key(consumer.stream_id());
+    Some(consumer.position().get(&key)?.next)
 }

@@ -43,6 +43,9 @@ pub enum LogError {
     /// A consumer group was asked to start after a position.
     #[error("a consumer group cannot start after a position; use Start::Offset")]
     UnsupportedStart,
+    /// A consumer of a group's outputs has a filter.
+    #[error("only the messages of a log have keys; remove the filter")]
+    UnsupportedFilter,
     /// The position does not belong to this log or group.
     #[error("the position belongs to another log or to a stream")]
     ForeignPosition,

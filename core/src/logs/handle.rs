@@ -13,7 +13,8 @@ use smalti_base::Error;
 use smalti_base::id::{StoreId, UniqueId};
 use smalti_base::value;
 use smalti_collections::log::{
-    Appended, LogControl, MessageKey, ProducerSequence, StoredMessage, split_key,
+    Appended, Deduplication, IdHash, LogControl, LogRefusal, MessageKey, ProducerSequence,
+    StoredMessage, split_key,
 };
 
 use super::LogStats;
@@ -212,8 +213,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// that waits for a retry delays only the later messages of its key, and a dead letter delays
     /// none. Up to a million messages of a log can wait for their keys.
     ///
-    /// The log stores the key with each message, and ordinary consumers ignore it. If the key
-    /// exceeds 256 bytes, appends fail with [`KeyTooLong`](super::LogRefusal::KeyTooLong).
+    /// The log stores the key with each message, and ordinary consumers can
+    /// [filter](OutputConsumerBuilder::with_key) by it. If the key exceeds 256 bytes, appends fail
+    /// with [`KeyTooLong`](LogRefusal::KeyTooLong).
     ///
     /// # Examples
     /// ```no_run
@@ -241,7 +243,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// [version](crate::collections::CollectionConfig::with_version), or if no quorum commits the
     /// message in time. Unless the error
     /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the
-    /// log. Use [`append_once`](Self::append_once) to retry safely.
+    /// log. Use [`append_with_id`](Self::append_with_id) or [`append_once`](Self::append_once) to
+    /// retry safely.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may still be appended.
@@ -256,7 +259,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     pub async fn append(&self, message: T) -> Result<u64, LogError> {
         offset(
             self.member
-                .append((None, self.key.clone()), Box::new(message))
+                .append(None, self.key.clone(), Box::new(message))
                 .await?,
         )
     }
@@ -289,6 +292,45 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
         self.member.append_many(self.key.clone(), messages).await
     }
 
+    /// Appends `message` unless the log has recently seen `id`, like `Nats-Msg-Id` in JetStream.
+    ///
+    /// Within the [duplicate window](Retention::expire_ids_after) after the first append, which is
+    /// two minutes by default, a repeated id appends nothing and returns the first offset. A request
+    /// can therefore be retried at any node, also across failovers and restarts. The log compares
+    /// neither the messages nor their [keys](Self::with_key). An id can have any length.
+    ///
+    /// # Errors
+    /// - [`TooManyIds`](LogRefusal::TooManyIds) if `id` is new, and the window already has a million
+    ///   ids. By default, this limits the sustained rate to 8,333 ids per second.
+    /// - [`EmptyId`](LogRefusal::EmptyId) if `id` is empty.
+    /// - [`LogError::Command`] under the same conditions as in [`append`](Self::append).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may still be appended. Repeating the call within the
+    /// window is safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let first = log.append_with_id("request 4711", "paid".to_owned()).await?;
+    /// let retried = log.append_with_id("request 4711", "paid".to_owned()).await?;
+    /// assert_eq!(retried, smalti::logs::Appended::Duplicate(first.offset()));
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("deduplicate", "idempotency_key"))]
+    pub async fn append_with_id(
+        &self,
+        id: impl AsRef<[u8]>,
+        message: T,
+    ) -> Result<Appended, LogError> {
+        let id = match id.as_ref() {
+            [] => return Err(LogRefusal::EmptyId.into()),
+            id => Deduplication::Id(IdHash::of(id)),
+        };
+        let key = self.key.clone();
+        self.member.append(Some(id), key, Box::new(message)).await
+    }
+
     /// Appends `message` unless the log has already seen `sequence` from `producer`.
     ///
     /// A producer numbers its messages consecutively, starting at 0. It can then retry after any
@@ -298,12 +340,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// `StreamExt::buffered`. Separately spawned tasks run in any order.
     ///
     /// # Errors
-    /// - [`OutOfSequence`](super::LogRefusal::OutOfSequence) if an earlier message of the producer
+    /// - [`OutOfSequence`](LogRefusal::OutOfSequence) if an earlier message of the producer
     ///   is not in the log.
-    /// - [`ProducerExpired`](super::LogRefusal::ProducerExpired) if the log has
+    /// - [`ProducerExpired`](LogRefusal::ProducerExpired) if the log has
     ///   [forgotten](Retention::expire_producers_after) the producer.
-    /// - [`InvalidName`](super::LogRefusal::InvalidName) or
-    ///   [`TooManyProducers`](super::LogRefusal::TooManyProducers).
+    /// - [`InvalidName`](LogRefusal::InvalidName) or
+    ///   [`TooManyProducers`](LogRefusal::TooManyProducers).
     /// - [`LogError::Command`] under the same conditions as in [`append`](Self::append).
     ///
     /// # Cancel safety
@@ -326,9 +368,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
         message: T,
     ) -> Result<Appended, LogError> {
         let producer = producer.to_owned();
-        let id = ProducerSequence { producer, sequence };
+        let id = Deduplication::Sequence(ProducerSequence { producer, sequence });
         self.member
-            .append((Some(id), self.key.clone()), Box::new(message))
+            .append(Some(id), self.key.clone(), Box::new(message))
             .await
     }
 

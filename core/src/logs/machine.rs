@@ -14,7 +14,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_collections::log::{
-    Appended, LogControl, LogRefusal, LogState, MessageKey, ProducerSequence, WorkerCommand,
+    Appended, Deduplication, LogControl, LogRefusal, LogState, MessageKey, WorkerCommand,
     WorkerReply, key_prefix,
 };
 use smalti_consensus::{
@@ -45,7 +45,7 @@ pub(crate) enum LogOperation {
     /// Appends the rest of the command as a message.
     Append {
         required_version: u32,
-        id: Option<ProducerSequence>,
+        id: Option<Deduplication>,
     },
     Control(String, LogControl),
     Work(WorkerCommand),
@@ -289,6 +289,8 @@ impl FrozenState for LogSnapshot {
 
 #[cfg(test)]
 mod tests {
+    use smalti_collections::log::ProducerSequence;
+
     use super::*;
 
     fn apply(log: &mut LogMachine, command: &[u8]) {
@@ -304,7 +306,10 @@ mod tests {
     /// Appends a message that no type can decode.
     fn append(log: &mut LogMachine, sequence: u64, required_version: u32) {
         let producer = "shop".to_owned();
-        let id = Some(ProducerSequence { producer, sequence });
+        let id = Some(Deduplication::Sequence(ProducerSequence {
+            producer,
+            sequence,
+        }));
         let mut command = wire::encode(&LogOperation::Append {
             required_version,
             id,

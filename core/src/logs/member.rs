@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::Error;
 use smalti_base::time::Duration;
 use smalti_collections::log::{
-    Appended, KEY_LEN_MAX, LogControl, LogRefusal, MessageKey, ProducerSequence, StoredMessage,
+    Appended, Deduplication, KEY_LEN_MAX, LogControl, LogRefusal, MessageKey, StoredMessage,
 };
 
 use super::admin::ExportedLog;
@@ -150,7 +150,8 @@ impl LogAccess {
 
     fn append_command(
         &self,
-        (id, key): (Option<ProducerSequence>, Option<MessageKey>),
+        id: Option<Deduplication>,
+        key: Option<MessageKey>,
         message: Box<dyn Message>,
     ) -> LogCommand {
         LogCommand {
@@ -165,11 +166,12 @@ impl LogAccess {
 
     pub(super) async fn append(
         &self,
-        (id, key): (Option<ProducerSequence>, Option<MessageKey>),
+        id: Option<Deduplication>,
+        key: Option<MessageKey>,
         message: Box<dyn Message>,
     ) -> Result<Appended, LogError> {
-        check_key(key.as_ref())?;
-        let command = self.append_command((id, key), message);
+        check_key(key.as_deref())?;
+        let command = self.append_command(id, key, message);
         appended(self.access.commands.execute::<LogCommand>(command).await?)
     }
 
@@ -178,10 +180,10 @@ impl LogAccess {
         key: Option<MessageKey>,
         messages: Vec<Box<dyn Message>>,
     ) -> Vec<Result<u64, LogError>> {
-        if let Err(error) = check_key(key.as_ref()) {
+        if let Err(error) = check_key(key.as_deref()) {
             return vec![Err(error); messages.len()];
         }
-        let command = |message| self.append_command((None, key.clone()), message);
+        let command = |message| self.append_command(None, key.clone(), message);
         let commands: Vec<_> = messages.into_iter().map(command).collect();
         let results = self
             .access
@@ -276,7 +278,7 @@ impl LogAccess {
     }
 }
 
-fn check_key(key: Option<&MessageKey>) -> Result<(), LogError> {
+pub(super) fn check_key(key: Option<&[u8]>) -> Result<(), LogError> {
     match key.is_some_and(|key| key.len() > KEY_LEN_MAX) {
         true => Err(LogRefusal::KeyTooLong.into()),
         false => Ok(()),

@@ -4,18 +4,21 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_collections::log::split_key;
 use smalti_consensus::clients::{FollowEnd, GatewayRefusal};
 use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventPosition, EventStart, FollowStep, PositionError,
+    EventBatch, EventEpoch, EventPosition, EventStart, FilteredEvents, FollowStep, KeyFilter,
+    PositionError, SelectedEvent,
 };
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 
 use super::error::LogError;
+use super::member::check_key;
 use crate::groups::clients::{EventClient, Followed};
 use crate::groups::{Group, GroupBuilder, GroupCredentials, Groups, StateMachine, Stopped};
 use crate::store::events::reader::EventStore;
@@ -55,6 +58,9 @@ pub struct OutputConsumerBuilder<E> {
     /// This node's events, if the builder was created by a member.
     pub(super) local: Option<Arc<EventStore>>,
     skips_undecodable: bool,
+    /// Whether the events are the messages of a log, which can have keys.
+    is_log: bool,
+    filter: Option<KeyFilter>,
     message: PhantomData<fn() -> E>,
 }
 
@@ -73,7 +79,10 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # Ok(()) }
     /// ```
     pub fn outputs<E: Datum>(self) -> OutputConsumerBuilder<E> {
-        OutputConsumerBuilder::new(self.into_reader())
+        OutputConsumerBuilder {
+            is_log: false,
+            ..OutputConsumerBuilder::new(self.into_reader())
+        }
     }
 }
 
@@ -92,6 +101,7 @@ impl<M: StateMachine> Group<M> {
         let target = (self.groups().clone(), self.name().clone(), credentials);
         OutputConsumerBuilder {
             local: Some(self.event_store().clone()),
+            is_log: false,
             ..OutputConsumerBuilder::new(Ok(target))
         }
     }
@@ -104,6 +114,8 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             start: Ok(EventStart::Last(0)),
             local: None,
             skips_undecodable: false,
+            is_log: true,
+            filter: None,
             message: PhantomData,
         }
     }
@@ -132,6 +144,42 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         self
     }
 
+    /// Receives only the messages of a log that were appended [with `key`](super::Log::with_key).
+    /// This replaces any earlier filter.
+    ///
+    /// The serving member scans all messages from the [start](Self::start) on, and compares their
+    /// keys without decoding them. The [position](Consumer::position) advances over the skipped
+    /// messages, so a consumer that resumes there does not scan them again. [`Start::Last`] and
+    /// [`ConsumerEvent::Lagged`] count all messages, including those with other keys.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let start = smalti::streams::Start::Oldest;
+    /// let mut order = log.consumer().with_key("order 17").start(start).build()?;
+    /// println!("{:?}", order.recv().await);
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("filter", "subject"))]
+    pub fn with_key(mut self, key: impl AsRef<[u8]>) -> Self {
+        self.filter = Some(KeyFilter::Exact(Bytes::copy_from_slice(key.as_ref())));
+        self
+    }
+
+    /// Like [`with_key`](Self::with_key), but receives the messages of all keys that start with
+    /// `prefix`. A message without a key matches no prefix, not even the empty one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let european = log.consumer().with_key_prefix("orders.eu.").build()?;
+    /// # Ok(()) }
+    /// ```
+    pub fn with_key_prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
+        self.filter = Some(KeyFilter::Prefix(Bytes::copy_from_slice(prefix.as_ref())));
+        self
+    }
+
     /// Skips all messages that cannot be decoded, and reports them like the consumer of a stream.
     /// By default, the consumer stops with [`Stopped::UndecodableMessage`].
     ///
@@ -148,6 +196,8 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// - [`LogError::Open`] if a key is empty or does not match the write verifier, or if the node
     ///   is shutting down.
     /// - [`LogError::ForeignPosition`] if the start position belongs to another log.
+    /// - [`KeyTooLong`](super::LogRefusal::KeyTooLong) if the filter exceeds 256 bytes, and
+    ///   [`LogError::UnsupportedFilter`] if the consumer has a filter but reads no log.
     ///
     /// # Examples
     /// ```no_run
@@ -158,6 +208,12 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// ```
     pub fn build(self) -> Result<Consumer<E>, LogError> {
         let (groups, name, credentials) = self.target?;
+        if let Some(KeyFilter::Exact(key) | KeyFilter::Prefix(key)) = &self.filter {
+            check_key(Some(key))?;
+            if !self.is_log {
+                return Err(LogError::UnsupportedFilter);
+            }
+        }
         let stream = StreamId::from_bytes(*credentials.group().as_bytes());
         let key = ConsumerFeed::position_key(stream);
         let start = self.start.or_else(|position| {
@@ -179,7 +235,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             return Err(shutting_down().into());
         }
         let worker = OutputWorker {
-            client: EventClient::new(groups, name.clone(), credentials, start),
+            client: EventClient::new(groups, name.clone(), credentials, start, self.filter),
             feed,
             name,
             is_subscribed: false,
@@ -224,6 +280,21 @@ fn to_segment(batch: &EventBatch) -> Segment {
         &batch.bytes
     };
     Segment::from_parts(header, messages).expect("the follower has validated the events")
+}
+
+/// Returns the segment of consecutive `events` that have the same time.
+fn selected_segment(events: &[SelectedEvent]) -> Segment {
+    let header = Header {
+        first: events[0].offset,
+        count: events.len() as u32,
+        at: events[0].time,
+    };
+    let mut messages = Vec::new();
+    for event in events {
+        messages.extend((event.message.len() as u32).to_le_bytes());
+        messages.extend_from_slice(&event.message);
+    }
+    Segment::from_parts(header, &messages).expect("the follower has validated the events")
 }
 
 /// The task that passes a group's events to a consumer.
@@ -283,6 +354,7 @@ impl OutputWorker {
                 return self.feed.emit(ConsumerEvent::Subscribed { peer });
             }
             FollowStep::Events(batch) => (batch.position(), to_segment(&batch)),
+            FollowStep::Filtered(events) => return self.push_filtered(peer, events).await,
             FollowStep::Missed(messages, position) => {
                 let (tasks, group) = (self.feed.tasks(), &self.name);
                 warn_limited!(tasks, %group, messages, "consumer missed removed or damaged messages");
@@ -293,6 +365,16 @@ impl OutputWorker {
             FollowStep::Idle => return,
         };
         self.push(peer, position, segment).await;
+    }
+
+    async fn push_filtered(&mut self, peer: PeerId, events: FilteredEvents) {
+        let is_run =
+            |a: &SelectedEvent, b: &SelectedEvent| a.offset + 1 == b.offset && a.time == b.time;
+        for run in events.selected.chunk_by(is_run) {
+            self.push(peer, events.end, selected_segment(run)).await;
+        }
+        self.push(peer, events.end, Segment::empty(events.end.next))
+            .await;
     }
 
     async fn push(&mut self, peer: PeerId, position: EventPosition, segment: Segment) {

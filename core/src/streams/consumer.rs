@@ -296,6 +296,13 @@ impl<D> Consumer<D> {
         {
             position.set(producer, producer_position);
         }
+        let has_unread = self
+            .current
+            .as_ref()
+            .is_some_and(|it| it.segment.left() > 0);
+        if !has_unread && self.failure.is_none() {
+            self.inbox.skip_empty(&mut position);
+        }
         // Before the first message, the position is the start of the first subscription.
         if position == Position::default()
             && let Some((producer, start)) = self.inbox.first_position()

@@ -13,6 +13,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerPosition;
 use smalti_messaging::streams::consumer::{AttemptId, Span};
+use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
 
 use super::capacity::Capacity;
@@ -118,6 +119,19 @@ impl ConsumerInbox {
     /// Returns the position of the first queued segment.
     pub(super) fn first_position(&self) -> Option<(PeerId, ProducerPosition)> {
         self.lock().deliveries.front()?.position()
+    }
+
+    /// Moves `position` over the leading segments without messages, such as those that a filter
+    /// has skipped.
+    pub(super) fn skip_empty(&self, position: &mut Position) {
+        let state = self.lock();
+        let empty = state
+            .deliveries
+            .iter()
+            .take_while(|it| it.segment.left() == 0);
+        for (producer, next) in empty.filter_map(Delivery::position) {
+            position.set(producer, next);
+        }
     }
 
     /// Returns the approximate size of the queued segments in bytes.

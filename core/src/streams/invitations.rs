@@ -109,7 +109,7 @@ impl Streams {
             // Gossip can take longer than the producer waits. It continues if the sync fails.
             let addresses = invitation.address.addresses.iter().copied();
             let _ = discovery.sync_with(PeerAddr::new(peer, addresses)).await;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         crate::select! {
             _ = catalog.wait_for(has_entry) => {},

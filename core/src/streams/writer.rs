@@ -95,7 +95,7 @@ pub(super) async fn serve(subscription: AcceptedSubscription) {
             CloseCode::STREAM_ENDED => channel.finish(),
             code => channel.end(code),
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     crate::select! {
         () = ended => {},

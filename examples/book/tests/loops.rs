@@ -161,6 +161,25 @@ mod errors {
     }
 }
 
+mod controller {
+    use crate::faults::{run, with_writes};
+
+    example!("etcd-control");
+
+    #[test]
+    fn the_leader_reconciles_the_statuses() {
+        run(1, async |network| {
+            let apps = Apps::writer(network).await?;
+            let write = async |number: u64| {
+                // A failed condition advances the version without a change.
+                let _ = apps.compare_exchange("absent".into(), Some(0), None).await;
+                apps.insert(format!("spec/{}", number % 3), number).await
+            };
+            with_writes(async { Ok(control(network).await?) }, write).await
+        });
+    }
+}
+
 mod groups {
     use crate::faults::{pause, progress, repeat, run};
 
@@ -328,6 +347,23 @@ mod log_worker {
     use crate::faults::{durable, progress, run, with_writes};
 
     example!("logs-work");
+
+    mod concurrent {
+        use super::send_mail;
+        use crate::faults::{durable, run, with_writes};
+
+        example!("logs-run_worker");
+
+        #[test]
+        fn several_workers_of_each_node_send_mails() {
+            run(1, async |network| {
+                let builder = Log::builder(network, "mails").with_config(durable());
+                let log = builder.writer().await?;
+                let write = async |number: u64| log.append(number.to_string()).await;
+                with_writes(async { Ok(work_concurrently(&log).await?) }, write).await
+            });
+        }
+    }
 
     async fn send_mail(mail: &str) -> Result<(), ()> {
         tokio::task::yield_now().await;

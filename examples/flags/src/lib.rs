@@ -157,7 +157,7 @@ fn event(change: MapChange<String, Flag>) -> Event {
     match change {
         MapChange::Inserted(name, _) => Event::default().event("set").data(name),
         MapChange::Removed(name) => Event::default().event("removed").data(name),
-        _ => reload(),
+        MapChange::Cleared => reload(),
     }
 }
 

@@ -210,6 +210,10 @@ pub(crate) enum Command {
         #[arg(long, env = "SMALTI_MESSAGE_KEY", value_name = "KEY")]
         message_key: Option<String>,
 
+        /// Append nothing if the log has seen this id recently, by default within 2 minutes
+        #[arg(long, value_name = "ID")]
+        message_id: Option<String>,
+
         #[command(flatten)]
         arguments: WriteArguments,
     },
@@ -802,9 +806,12 @@ mod tests {
                     continue;
                 };
                 // A variable that was set for another command must never select keys to remove.
-                if ["get", "watch", "remove"].contains(&command.get_name())
-                    && ["prefix", "from", "to", "limit", "count", "keys-only"].contains(&long)
-                {
+                let selects_keys = ["get", "watch", "remove"].contains(&command.get_name())
+                    && ["prefix", "from", "to", "limit", "count", "keys-only"].contains(&long);
+                // Nor may it hide messages, or turn all later appends into duplicates.
+                let selects_messages = long == "message-id"
+                    || (command.get_name() == "read" && ["prefix", "message-key"].contains(&long));
+                if selects_keys || selects_messages {
                     assert_eq!(option.get_env(), None, "{long}");
                     continue;
                 }

@@ -63,8 +63,12 @@ fn main() -> ExitCode {
             name,
             message,
             message_key,
+            message_id,
             arguments,
-        } => exit_code_of_check(runtime.block_on(append(&name, arguments, message, message_key))),
+        } => {
+            let appending = append(&name, arguments, message, message_key, message_id);
+            exit_code_of_check(runtime.block_on(appending))
+        }
         Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),
         Command::Completions { shell } => exit_code(completions(shell)),
         Command::Id(arguments) => exit_code(id::run(&arguments)),

@@ -69,6 +69,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::BatchAppliedInPart
         | Mutant::StateNotPublished
         | Mutant::ResumedWatchSkipsChange
+        | Mutant::WatchEndsBeforeTarget
+        | Mutant::MessageIdExpiresEarly
+        | Mutant::FilterSkipsMatch
         | Mutant::SnapshotOmitsTimers
         | Mutant::FencingTokenReused
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),

@@ -117,6 +117,8 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
         Mutant::SessionOutlivesTtl | Mutant::FencingTokenReused => Feature::Leases,
         Mutant::TimersFollowWallClock | Mutant::SnapshotOmitsTimers => Feature::Machine,
         Mutant::ReceivedMessagesRequestedAgain => Feature::Streams,
+        Mutant::WatchEndsBeforeTarget => Feature::Map,
+        Mutant::MessageIdExpiresEarly | Mutant::FilterSkipsMatch => Feature::Log,
         Mutant::KnownConsumersNotAwaited => Feature::FirstMessages,
         Mutant::SoleSlowConsumerDropped => Feature::Bursts,
         Mutant::FailedNodeNotAvoided => Feature::Workers,

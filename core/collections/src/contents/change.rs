@@ -71,13 +71,14 @@ impl AnyChange {
 /// use smalti::collections::MapChange;
 ///
 /// fn log(change: MapChange<String, u64>) {
-///     if let MapChange::Inserted(name, price) = change {
-///         println!("{name} now costs {price}");
+///     match change {
+///         MapChange::Inserted(name, price) => println!("{name} now costs {price}"),
+///         MapChange::Removed(name) => println!("{name} is no longer sold"),
+///         MapChange::Cleared => println!("nothing is sold"),
 ///     }
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MapChange<K, V> {
     /// The key was set to this value.
     Inserted(K, V),
@@ -101,7 +102,6 @@ pub enum MapChange<K, V> {
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SetChange<T> {
     /// The item was inserted.
     Inserted(T),
@@ -125,7 +125,6 @@ pub enum SetChange<T> {
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VecChange<T> {
     /// The item was inserted at this index, shifting later items to the right.
     Inserted(usize, T),
@@ -151,7 +150,6 @@ pub enum VecChange<T> {
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum QueueChange<P, K, V> {
     /// The key was set to this priority and value.
     Inserted(P, K, V),

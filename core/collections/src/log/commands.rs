@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, WallTime};
 
+use super::ids::IDS_MAX;
 use super::keys::{KEY_LEN_MAX, MessageKey};
 use crate::sessions::{Renewal, SessionId};
 
@@ -232,11 +233,20 @@ pub enum LogRefusal {
     /// No message of the key is in flight, or waits for a retry or for a worker.
     #[error("the consumer group has no pending message with this key")]
     KeyNotPending,
+    /// The id of the message is empty.
+    #[error("the id of a message must not be empty")]
+    EmptyId,
+    /// The log already has a million ids within its duplicate window. It accepts a new id as soon as
+    /// the oldest one has expired.
+    #[error(
+        "the log has the maximum of {IDS_MAX} ids; retry later, or shorten the duplicate window"
+    )]
+    TooManyIds,
 }
 
 smalti_base::classify! {
     type LogRefusal {
-        Self::TooManyProducers | Self::TooManyConsumerGroups => LimitExceeded,
+        Self::TooManyProducers | Self::TooManyConsumerGroups | Self::TooManyIds => LimitExceeded,
         Self::ProducerExpired | Self::KeyNotPending => FailedPrecondition,
         _ => InvalidInput,
     }

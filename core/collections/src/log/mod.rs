@@ -1,11 +1,12 @@
 //! The replicated state of a log, and the state machine of a node's workers.
 //!
-//! The state consists of the named producers, the consumer groups and the sessions of the workers.
-//! The messages are not part of it. They are the [events](smalti_consensus::events) of the log's
-//! group.
+//! The state consists of the named producers, the recent ids, the consumer groups and the sessions
+//! of the workers. The messages are not part of it. They are the [events](smalti_consensus::events)
+//! of the log's group.
 
 mod commands;
 mod consumer_group;
+mod ids;
 mod keys;
 mod producers;
 mod state;
@@ -18,8 +19,9 @@ pub use self::commands::{
     Claimant, Claimed, ConsumerId, ConsumerSettings, Grant, LogControl, LogRefusal, NAME_LEN_MAX,
     Queue, QueueName, StoredMessage, WorkerCommand, WorkerReply, to_reason,
 };
+pub use self::ids::IdHash;
 pub use self::keys::{KEY_LEN_MAX, MessageKey, key_prefix, split_key};
-pub use self::producers::{Appended, ProducerSequence};
+pub use self::producers::{Appended, Deduplication, ProducerSequence};
 pub use self::state::{LogChore, LogState};
 pub use self::status::{ConsumerStatus, DeadLetter, LogStats};
 pub use self::workers::{Granted, HeldDelivery, WorkerClient, WorkerFailure};

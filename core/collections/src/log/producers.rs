@@ -7,6 +7,8 @@ use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::{ApplyContext, Config};
 
+use super::ids::IdHash;
+
 /// The maximum number of runs of consecutive offsets that a log remembers for each producer.
 const RUNS_MAX: usize = 128;
 
@@ -19,7 +21,16 @@ pub struct ProducerSequence {
     pub sequence: u64,
 }
 
-/// The result of appending a message with a sequence number.
+/// The property by which a log recognizes a repeated message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Deduplication {
+    /// The message belongs to a named producer.
+    Sequence(ProducerSequence),
+    /// The message has an id.
+    Id(IdHash),
+}
+
+/// The result of appending a message with an id or a sequence number.
 ///
 /// # Examples
 /// ```
@@ -32,8 +43,9 @@ pub struct ProducerSequence {
 pub enum Appended {
     /// The message was appended at this offset.
     New(u64),
-    /// The log has ignored the message, because it has already seen the sequence number. The offset
-    /// of the original is known for at least the producer's last 128 messages.
+    /// The log has ignored the message, because it has already seen the id or the sequence number.
+    /// The offset of the original is known for every id, and for at least a producer's last 128
+    /// messages.
     Duplicate(Option<u64>),
 }
 

@@ -15,8 +15,9 @@ use super::commands::{
     WorkerOperation, WorkerReply, WorkerUpdate,
 };
 use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner};
+use super::ids::{IdHash, IdTable};
 use super::keys::{MessageKey, split_key};
-use super::producers::{Appended, ProducerProgress, ProducerSequence};
+use super::producers::{Appended, Deduplication, ProducerProgress, ProducerSequence};
 use super::status::{ConsumerStatus, DeadLetter, LogStats};
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
 
@@ -48,13 +49,14 @@ pub enum LogChore {
     Store(Vec<u64>),
 }
 
-/// The producers, consumer groups and worker sessions of a log.
+/// The producers, recent ids, consumer groups and worker sessions of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogState {
     producers: BTreeMap<String, ProducerProgress>,
     /// Whether any producer has ever expired.
     has_expired_producers: bool,
     sweep_at: Duration,
+    pub(super) ids: IdTable,
     groups: BTreeMap<String, ConsumerGroup>,
     /// The consumer groups record which deliveries each session holds.
     pub(super) sessions: BTreeMap<SessionId, Session<()>>,
@@ -71,7 +73,7 @@ fn check_name(name: &str) -> Result<(), LogRefusal> {
 impl LogState {
     // ---- Producers ----
 
-    /// Appends the encoded `event`, unless the log has already seen its sequence number.
+    /// Appends the encoded `event`, unless the log has already seen its id or sequence number.
     ///
     /// # Errors
     /// Fails if the sequence number skips ahead or continues an expired producer, or if a limit is
@@ -79,14 +81,51 @@ impl LogState {
     pub fn append(
         &mut self,
         config: &Config,
-        id: Option<ProducerSequence>,
+        id: Option<Deduplication>,
         event: &[u8],
         context: ApplyContext,
     ) -> Result<Appended, LogRefusal> {
-        self.expire_producers(config, id.as_ref().map(|id| &*id.producer), context);
-        let Some(ProducerSequence { producer, sequence }) = id else {
-            return self.emit(config, event, context).map(Appended::New);
+        self.ids.expire(config, context);
+        let producer = match &id {
+            Some(Deduplication::Sequence(sequence)) => Some(&*sequence.producer),
+            Some(Deduplication::Id(_)) | None => None,
         };
+        self.expire_producers(config, producer, context);
+        match id {
+            None => self.emit(config, event, context).map(Appended::New),
+            Some(Deduplication::Id(id)) => self.append_with_id(config, id, event, context),
+            Some(Deduplication::Sequence(it)) => {
+                self.append_in_sequence(config, it, event, context)
+            }
+        }
+    }
+
+    fn append_with_id(
+        &mut self,
+        config: &Config,
+        id: IdHash,
+        event: &[u8],
+        context: ApplyContext,
+    ) -> Result<Appended, LogRefusal> {
+        if let Some(offset) = self.ids.find(config, id, context) {
+            return Ok(Appended::Duplicate(Some(offset)));
+        }
+        // Evicting an id instead would silently shorten the window.
+        if self.ids.is_full() {
+            return Err(LogRefusal::TooManyIds);
+        }
+        let offset = self.emit(config, event, context)?;
+        self.ids.insert(id, offset, context);
+        Ok(Appended::New(offset))
+    }
+
+    fn append_in_sequence(
+        &mut self,
+        config: &Config,
+        ProducerSequence { producer, sequence }: ProducerSequence,
+        event: &[u8],
+        context: ApplyContext,
+    ) -> Result<Appended, LogRefusal> {
         check_name(&producer)?;
         let is_full = self.producers.len() >= PRODUCERS_MAX;
         match self.producers.get_mut(&producer) {

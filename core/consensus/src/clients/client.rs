@@ -78,6 +78,7 @@ impl ClientRead {
 struct PendingWatch {
     keys: Bytes,
     since: Option<Version>,
+    target: Option<Version>,
     /// The position among the watches of the current stream, once the watch has been sent.
     number: Option<u64>,
     parts: Vec<Bytes>,
@@ -307,6 +308,7 @@ impl ClientMachine {
         let mut watch = PendingWatch {
             keys,
             since,
+            target: None,
             number: None,
             parts: Vec::new(),
         };
@@ -315,6 +317,15 @@ impl ClientMachine {
             .map(|_| watch.request(id, &mut self.watch_count));
         self.messages.extend(request);
         self.watches.insert(id, watch);
+    }
+
+    /// Sets the [target](ClientMessage::Target) of a watch, unless the watch has been answered.
+    pub fn set_target(&mut self, id: u64, version: Version) {
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.target = Some(version);
+            let request = ClientMessage::Target(id, version);
+            self.messages.extend(self.status.map(|_| request));
+        }
     }
 
     /// Removes a read or a watch, and returns the parts of its result.
@@ -463,6 +474,8 @@ impl ClientMachine {
             }
             for (id, watch) in &mut self.watches {
                 (self.messages).push(watch.request(*id, &mut self.watch_count));
+                let target = watch.target.map(|it| ClientMessage::Target(*id, it));
+                self.messages.extend(target);
             }
         }
     }

@@ -10,6 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
 use crate::VersionLimit;
+use crate::events::KeyFilter;
 use crate::keys::{MemberProof, OperatorProof};
 use crate::replica::Applied;
 use crate::{Batch, COMMAND_LEN_MAX, Generation, Member, Sequence, SessionId, Term, Version};
@@ -50,10 +51,11 @@ pub struct ClientRequest {
 }
 
 /// The purpose of a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Service {
-    /// The member sends [events](crate::events::EventReply) from this position on.
-    Events(EventStart),
+    /// The member sends [events](crate::events::EventReply) from this position on, or only those
+    /// that the filter selects.
+    Events(EventStart, Option<KeyFilter>),
     /// The two sides exchange [`ClientMessage`]s and [`GatewayMessage`]s.
     Gateway {
         /// Whether the client also accepts a member without a leader.
@@ -175,6 +177,8 @@ pub enum ClientMessage {
         /// The version after which the changes are needed.
         since: Option<Version>,
     },
+    /// Requests the answer of a watch even without a change, once the gateway has this version.
+    Target(u64, Version),
     /// Cancels a read or a watch.
     Cancel(u64),
     /// Reports that this many further bytes of results have arrived.

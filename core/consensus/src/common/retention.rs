@@ -9,6 +9,9 @@ use crate::stored::Stored;
 /// The default of [`Retention::producer_expiry`].
 const PRODUCER_EXPIRY: Duration = Duration::from_secs(3_600);
 
+/// The default of [`Retention::duplicate_window`].
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
+
 /// The limits on the messages of a log, the outputs of a group or the history of a stream. By
 /// default, there are none.
 ///
@@ -40,6 +43,8 @@ pub struct Retention {
     pub age: Option<Duration>,
     /// The period that [`expire_producers_after`](Self::expire_producers_after) sets.
     pub producer_expiry: Duration,
+    /// The period that [`expire_ids_after`](Self::expire_ids_after) sets.
+    pub duplicate_window: Duration,
 }
 
 impl Default for Retention {
@@ -49,6 +54,7 @@ impl Default for Retention {
             bytes: None,
             age: None,
             producer_expiry: PRODUCER_EXPIRY,
+            duplicate_window: DUPLICATE_WINDOW,
         }
     }
 }
@@ -84,6 +90,17 @@ impl Retention {
     /// is retained. The default is one hour.
     pub const fn expire_producers_after(mut self, idle: Duration) -> Self {
         self.producer_expiry = idle;
+        self
+    }
+
+    /// Sets the duplicate window of a log, within which `append_with_id` ignores a repeated id. The
+    /// default is two minutes.
+    ///
+    /// The window starts with the first append of an id, and is measured with the group's
+    /// [monotonic clock](crate::ApplyContext::elapsed). A log remembers at most a million ids, so a
+    /// longer window lowers the sustainable rate.
+    pub const fn expire_ids_after(mut self, window: Duration) -> Self {
+        self.duplicate_window = window;
         self
     }
 

@@ -177,6 +177,7 @@ records! {
         bytes: Option<u64>,
         age: Option<Duration>,
         producer_expiry: Duration,
+        duplicate_window: Duration,
     }
     struct Configuration {
         voters: BTreeSet<Member>,

@@ -2,7 +2,7 @@
 
 use smalti_base::mutant;
 
-use super::protocol::EventReply;
+use super::protocol::{EventReply, FilteredEvents};
 use crate::clients::FollowEnd;
 use crate::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart};
 
@@ -13,6 +13,8 @@ pub enum FollowStep {
     Started(EventPosition),
     /// The next events.
     Events(EventBatch),
+    /// The next events that the subscription's filter has selected, if there are any.
+    Filtered(FilteredEvents),
     /// This many events are no longer available. The reader continues at the position.
     Missed(u64, EventPosition),
     /// The reader has caught up with the member.
@@ -75,18 +77,19 @@ impl EventFollower {
                 if events.first != next || !events.is_well_formed() {
                     return Err(FollowEnd::Violation("invalid events"));
                 }
-                // Safety: if the members have emitted different events, the same offset denotes
-                // another event on this member, so the reader could lose or repeat events.
-                if self
-                    .digest
-                    .is_some_and(|digest| digest != events.digests.before)
-                    && !mutant!(&*self, SourceDigestIgnored)
-                {
-                    return Err(FollowEnd::Differs(next));
-                }
+                self.verify(events.digests.before, next)?;
                 self.advance(events.position());
                 self.digest = Some(events.digests.after);
                 FollowStep::Events(events)
+            }
+            (EventReply::Filtered(events), Some(next)) => {
+                if events.first != next || !events.is_well_formed() {
+                    return Err(FollowEnd::Violation("invalid events"));
+                }
+                self.verify(events.before, next)?;
+                self.advance(events.end);
+                self.digest = Some(events.after);
+                FollowStep::Filtered(events)
             }
             (EventReply::Trimmed(position), Some(next)) if position.next > next => {
                 self.advance(position);
@@ -101,6 +104,16 @@ impl EventFollower {
     /// Records that the subscription has ended.
     pub const fn ended(&mut self) {
         self.next = None;
+    }
+
+    /// Safety: if the members have emitted different events, the same offset denotes another event
+    /// on this member, so the reader could lose or repeat events.
+    fn verify(&self, before: EventDigest, next: u64) -> Result<(), FollowEnd> {
+        let differs = self.digest.is_some_and(|digest| digest != before);
+        match differs && !mutant!(self, SourceDigestIgnored) {
+            true => Err(FollowEnd::Differs(next)),
+            false => Ok(()),
+        }
     }
 
     fn advance(&mut self, position: EventPosition) {
@@ -128,6 +141,32 @@ mod tests {
         assert!(follower.handle(EventReply::Started(at(4))).is_err());
         follower.handle(EventReply::Started(at(5))).unwrap();
         assert!(follower.handle(EventReply::Trimmed(at(3))).is_err());
+    }
+
+    #[test]
+    fn filtered_events_advance_the_position_over_the_scanned_offsets() {
+        let filtered = |first, offsets: &[u64]| {
+            let event = |offset: &u64| crate::events::SelectedEvent {
+                offset: *offset,
+                time: smalti_base::time::WallTime::default(),
+                message: bytes::Bytes::new(),
+            };
+            EventReply::Filtered(FilteredEvents {
+                first,
+                end: at(9),
+                before: EventDigest::default(),
+                after: EventDigest::default(),
+                selected: offsets.iter().map(event).collect(),
+            })
+        };
+        let mut follower = EventFollower::new(EventStart::At(at(5)));
+        follower.handle(EventReply::Started(at(5))).unwrap();
+        for offsets in [&[4][..], &[9], &[7, 6], &[6, 6]] {
+            assert!(follower.handle(filtered(5, offsets)).is_err());
+        }
+        assert!(follower.handle(filtered(6, &[])).is_err());
+        follower.handle(filtered(5, &[6])).unwrap();
+        assert_eq!(follower.start(), EventStart::At(at(9)));
     }
 
     /// Returns one reply for each of `events`, from a member that has emitted them.

@@ -3,10 +3,72 @@
 //! The member names the start position, and then sends [replies](EventReply) until either side
 //! closes the stream.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smalti_base::time::WallTime;
 
 use crate::clients::GatewayRefusal;
-use crate::{EventBatch, EventPosition};
+use crate::{EventBatch, EventDigest, EventPosition};
+
+/// Selects the messages of a log by their keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyFilter {
+    /// The messages with this key.
+    Exact(Bytes),
+    /// The messages with a key that starts with these bytes.
+    Prefix(Bytes),
+}
+
+impl KeyFilter {
+    /// Returns whether the filter selects a message with `key`.
+    #[must_use]
+    pub fn matches(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Exact(wanted) => key == wanted,
+            Self::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
+}
+
+/// The events that a [`KeyFilter`] has selected from consecutive offsets of one epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilteredEvents {
+    /// The first scanned offset.
+    pub first: u64,
+    /// The position after the last scanned event.
+    pub end: EventPosition,
+    /// The running digest before the scanned events.
+    pub before: EventDigest,
+    /// The running digest after the scanned events.
+    pub after: EventDigest,
+    /// The selected events, in order.
+    pub selected: Vec<SelectedEvent>,
+}
+
+/// An event that a [`KeyFilter`] has selected.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectedEvent {
+    /// The offset of the event.
+    pub offset: u64,
+    /// The wall-clock time of its entry.
+    pub time: WallTime,
+    /// The encoded message, without its key.
+    pub message: Bytes,
+}
+
+impl FilteredEvents {
+    /// Returns whether the selected events are in order, and within a scanned range that is not
+    /// empty. Events from another node must pass this check.
+    pub(super) fn is_well_formed(&self) -> bool {
+        let scanned = self.first..self.end.next;
+        let is_valid = |it: &SelectedEvent| {
+            scanned.contains(&it.offset) && it.message.len() <= crate::COMMAND_LEN_MAX
+        };
+        !scanned.is_empty()
+            && self.selected.iter().all(is_valid)
+            && self.selected.is_sorted_by(|a, b| a.offset < b.offset)
+    }
+}
 
 /// A message from the member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -15,6 +77,8 @@ pub enum EventReply {
     Started(EventPosition),
     /// The next events.
     Events(EventBatch),
+    /// The next events of a subscription with a filter.
+    Filtered(FilteredEvents),
     /// The events before this position are no longer retained.
     Trimmed(EventPosition),
     /// The reader has caught up for the first time.

@@ -165,7 +165,6 @@ impl<K: Key, V: Value> Collection for Map<K, V> {
             }
             MapChange::Removed(key) => MapChange::Removed(key.into_owned()),
             MapChange::Cleared => MapChange::Cleared,
-            _ => unreachable!("a new kind of change must be converted here"),
         }
     }
 }

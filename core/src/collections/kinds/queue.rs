@@ -173,7 +173,6 @@ impl<P: Key, K: Key, V: Value> Collection for PriorityQueue<P, K, V> {
             }
             QueueChange::Removed(key) => QueueChange::Removed(key.into_owned()),
             QueueChange::Cleared => QueueChange::Cleared,
-            _ => unreachable!("a new kind of change must be converted here"),
         }
     }
 }

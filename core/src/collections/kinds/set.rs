@@ -107,7 +107,6 @@ impl<T: Key> Collection for Set<T> {
             SetChange::Inserted(item) => SetChange::Inserted(item.into_owned()),
             SetChange::Removed(item) => SetChange::Removed(item.into_owned()),
             SetChange::Cleared => SetChange::Cleared,
-            _ => unreachable!("a new kind of change must be converted here"),
         }
     }
 }

@@ -122,7 +122,6 @@ impl<T: Value> Collection for Vec<T> {
             VecChange::Removed(index) => VecChange::Removed(index),
             VecChange::Swapped(a, b) => VecChange::Swapped(a, b),
             VecChange::Truncated(len) => VecChange::Truncated(len),
-            _ => unreachable!("a new kind of change must be converted here"),
         }
     }
 }

@@ -74,6 +74,9 @@ pub(crate) enum CommandRefusal {
 pub(crate) trait ClientWatches: Send {
     fn add(&mut self, id: u64, keys: &[u8], since: Option<Version>) -> Result<(), ServiceError>;
 
+    /// See [`ClientMessage::Target`](smalti_consensus::clients::ClientMessage::Target).
+    fn set_target(&mut self, id: u64, target: Version);
+
     fn remove(&mut self, id: u64);
 
     /// Makes [`poll`](Self::poll) report the progress once all watches are idle.

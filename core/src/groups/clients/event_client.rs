@@ -7,7 +7,7 @@ use smalti_base::time::Duration;
 use smalti_consensus::clients::{FollowEnd, SelectionInput, Service};
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventStart,
-    FollowStep,
+    FollowStep, KeyFilter,
 };
 
 use super::search::{MemberSearch, SearchEvent};
@@ -35,9 +35,10 @@ impl EventClient {
         name: Arc<str>,
         credentials: GroupCredentials,
         start: EventStart,
+        filter: Option<KeyFilter>,
     ) -> Self {
         Self {
-            search: MemberSearch::new(groups, name, credentials, Service::Events(start)),
+            search: MemberSearch::new(groups, name, credentials, Service::Events(start, filter)),
             follower: EventFollower::new(start),
         }
     }
@@ -57,6 +58,7 @@ impl EventClient {
             groups.name_of(group),
             GroupCredentials::new(group),
             start,
+            None,
         );
         if client
             .search
@@ -139,7 +141,9 @@ impl EventClient {
         };
         // The other requests must end with the position that they name.
         if step == FollowStep::Live || self.follower.start() != start {
-            search.service = Service::Events(self.follower.start());
+            if let Service::Events(start, _) = &mut search.service {
+                *start = self.follower.start();
+            }
             search.handle(now, SelectionInput::Served);
         }
         // Old failures of a healthy member must not lengthen its timeout.

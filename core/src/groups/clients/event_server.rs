@@ -4,15 +4,20 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
+use smalti_collections::log::split_key;
 use smalti_consensus::Index;
 use smalti_consensus::clients::OFFLINE_TIMEOUT;
 use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL};
-use smalti_consensus::events::{EventPosition, EventReply, EventStart, EventStatus};
+use smalti_consensus::events::{
+    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, KeyFilter,
+    SelectedEvent,
+};
 
 use super::server::{ClientProtocol, queue};
 use crate::connections::LinkError;
 use crate::connections::link::LinkSender;
 use crate::groups::Groups;
+use crate::runtime::coop::yield_now;
 use crate::store::events::reader::{EventRead, EventStore, StoreView};
 
 /// Returns whether this member's generation of `group` is sealed.
@@ -71,12 +76,43 @@ async fn resolve(
     }
 }
 
+/// Applies `filter` to the contiguous `batches` of one read. Returns `None` if there are none.
+fn select(batches: &[EventBatch], filter: &KeyFilter) -> Option<FilteredEvents> {
+    let first = batches.first()?;
+    let last = batches.last()?;
+    let mut selected = Vec::new();
+    for batch in batches {
+        let events = batch.iter().filter_map(|(offset, event)| {
+            let (key, message) = split_key(&event);
+            filter.matches(key?).then(|| SelectedEvent {
+                offset,
+                time: batch.time.wall,
+                message: event.slice_ref(message),
+            })
+        });
+        let limit = if mutant!(FilterSkipsMatch) {
+            1
+        } else {
+            usize::MAX
+        };
+        selected.extend(events.take(limit));
+    }
+    Some(FilteredEvents {
+        first: first.first,
+        end: last.position(),
+        before: first.digests.before,
+        after: last.digests.after,
+        selected,
+    })
+}
+
 /// Sends events until this member cannot continue, and returns the reason. `charge` receives the
 /// number of buffered bytes.
 pub(super) async fn send_events(
     groups: &Groups,
     store: Arc<EventStore>,
     (group, start): (GroupId, EventStart),
+    filter: Option<&KeyFilter>,
     sender: &mut LinkSender<ClientProtocol>,
     charge: impl Fn(usize),
 ) -> Result<GatewayRefusal, LinkError> {
@@ -103,6 +139,15 @@ pub(super) async fn send_events(
         match read {
             EventRead::Events(batches) => {
                 charge(batches.iter().map(|batch| batch.bytes.len()).sum());
+                if let Some(events) = filter.and_then(|filter| select(&batches, filter)) {
+                    next = events.end.next;
+                    queue(sender, &EventReply::Filtered(events))?;
+                    drop(batches);
+                    // Flow control does not interrupt a scan that selects little, which would delay
+                    // the group's task on this thread.
+                    yield_now().await;
+                    continue;
+                }
                 for batch in batches {
                     next = batch.end();
                     queue(sender, &EventReply::Events(batch))?;

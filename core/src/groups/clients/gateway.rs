@@ -277,6 +277,12 @@ impl GatewayStream {
                 }
                 return None;
             }
+            ClientMessage::Target(id, version) => {
+                if let Some(watches) = &mut self.watches {
+                    watches.set_target(*id, *version);
+                }
+                return None;
+            }
             ClientMessage::Cancel(id) => {
                 self.running.remove(id);
                 self.watches

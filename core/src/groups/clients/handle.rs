@@ -271,17 +271,29 @@ impl Drop for GatewayHold {
 /// The permission of a client to have one watch at its gateway.
 pub(crate) struct WatchSlot {
     gateway: Gateway,
+    /// The id of the last request.
+    id: Option<u64>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl WatchSlot {
     /// Requests the next changes immediately. The previous request must have ended.
     pub(crate) fn request(
-        &self,
+        &mut self,
         keys: Bytes,
         since: Option<Version>,
     ) -> impl Future<Output = Result<ReadAnswer, QueryError>> + use<> {
-        self.gateway.start(ReadKind::Watch(since), keys)
+        let id = self.id.insert(self.gateway.next_read_id());
+        self.gateway.start(*id, ReadKind::Watch(since), keys)
+    }
+
+    /// Requests the answer to the last request even without a change, once the gateway has
+    /// `version`.
+    pub(crate) fn set_target(&self, version: Version) {
+        if let Some(id) = self.id {
+            // If the client has stopped, the request fails too.
+            let _ = self.gateway.0.reads.send(ReadRequest::Target(id, version));
+        }
     }
 
     /// Returns the permits to reload the contents after a lag.
@@ -350,7 +362,8 @@ impl Gateway {
             ReadMode::Strong if self.0.allows_stale => ReadMode::Weak,
             mode => mode,
         };
-        self.start(ReadKind::Read(mode), query).await
+        self.start(self.next_read_id(), ReadKind::Read(mode), query)
+            .await
     }
 
     /// Reserves the slots for a watch whose encoded keys have `len` bytes.
@@ -365,16 +378,21 @@ impl Gateway {
             .try_acquire_many_owned(count);
         Ok(WatchSlot {
             gateway: self.clone(),
+            id: None,
             _permit: permit.map_err(|_| QueryError::TooManyWatches)?,
         })
     }
 
+    fn next_read_id(&self) -> u64 {
+        self.0.next_read.fetch_add(1, Ordering::Relaxed)
+    }
+
     fn start(
         &self,
+        id: u64,
         kind: ReadKind,
         query: Bytes,
     ) -> impl Future<Output = Result<ReadAnswer, QueryError>> + use<> {
-        let id = self.0.next_read.fetch_add(1, Ordering::Relaxed);
         let (reply, answer) = oneshot::channel();
         // If the client has stopped, the request is dropped and `answer` fails.
         let _ = self

@@ -171,7 +171,7 @@ impl MemberSearch {
 
     fn request(&mut self, peer: PeerId, purpose: RequestPurpose) {
         let service = match purpose {
-            RequestPurpose::Search => self.service,
+            RequestPurpose::Search => self.service.clone(),
             RequestPurpose::Move => Service::Gateway {
                 allows_stale: false,
             },

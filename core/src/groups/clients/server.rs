@@ -137,18 +137,19 @@ async fn respond(
         let status = groups.watch_status(group);
         let serving = async {
             match (
-                request.service,
+                &request.service,
                 groups.event_store(group),
                 groups.service(group),
             ) {
-                (Service::Events(start), Some(store), _) => crate::select! {
+                (Service::Events(start, filter), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),
-                    end = send_events(groups, store, (group, start), &mut sender, charge) => end,
+                    end = send_events(groups, store, (group, *start), filter.as_ref(), &mut sender, charge) => end,
                 },
                 (Service::Gateway { allows_stale }, _, Some(service)) => {
                     let client = (id, peer, accepted.may_write);
-                    let stream = GatewayStream::new(groups, (group, allows_stale), service, client);
+                    let stream =
+                        GatewayStream::new(groups, (group, *allows_stale), service, client);
                     stream.run((&mut sender, &mut receiver), charge).await
                 }
                 _ => Ok(GatewayRefusal::Unavailable),
@@ -162,7 +163,7 @@ async fn respond(
             _ => refusal,
         };
         match request.service {
-            Service::Events(_) => queue(&mut sender, &EventReply::Refused(refusal))?,
+            Service::Events(..) => queue(&mut sender, &EventReply::Refused(refusal))?,
             Service::Gateway { .. } => queue(&mut sender, &GatewayMessage::Refused(refusal))?,
         }
     }

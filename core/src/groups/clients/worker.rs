@@ -54,6 +54,8 @@ pub(super) enum ReadRequest {
         Bytes,
         oneshot::Sender<Result<ReadAnswer, QueryError>>,
     ),
+    /// See [`ClientMachine::set_target`].
+    Target(u64, Version),
     Cancel(u64),
     /// See [`ClientMachine::hold`].
     Hold,
@@ -256,6 +258,7 @@ impl ClientWorker {
                     ReadKind::Watch(since) => self.machine.watch(id, query, since),
                 }
             }
+            ReadRequest::Target(id, version) => self.machine.set_target(id, version),
             ReadRequest::Cancel(id) => {
                 self.reads.remove(&id);
                 self.machine.cancel_read(id);

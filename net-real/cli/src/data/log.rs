@@ -1,12 +1,16 @@
 //! `smalti log read` and `smalti log dead-letters`.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
 use clap::Args;
 use humantime_serde::re::humantime::format_rfc3339_seconds;
 use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
 use smalti::logs::{Log, LogError};
-use smalti::streams::{Consumer, ConsumerEvent, Json, Start};
+use smalti::streams::{Consumer, ConsumerEvent, Json, Meta, Start};
 use smalti_base::value::to_json;
 use smalti_core::internal::raw::{self, RawClient};
 
@@ -42,9 +46,17 @@ pub(crate) struct MessageSelection {
     )]
     from: Option<u64>,
 
-    /// Start with the last N messages
+    /// Start with the last N messages of all keys
     #[arg(long, env = "SMALTI_LAST", value_name = "N")]
     last: Option<u64>,
+
+    /// Print only the messages with this key
+    #[arg(long, value_name = "KEY")]
+    message_key: Option<String>,
+
+    /// Print only the messages whose key starts with this string
+    #[arg(long, value_name = "TEXT", conflicts_with = "message_key")]
+    prefix: Option<String>,
 
     /// Exit after N messages
     #[arg(long, env = "SMALTI_COUNT", value_name = "N")]
@@ -140,7 +152,18 @@ pub(crate) async fn read(
                 "log '{name}' has only the offsets {offsets:?}"
             )));
         }
+        if first < offsets.start {
+            eprintln!(
+                "warning: the offsets {:?} are not retained",
+                first..offsets.start
+            );
+        }
         let builder = raw::outputs::<Json>(observer.network(), &gateway);
+        let builder = match (&selection.message_key, &selection.prefix) {
+            (Some(key), _) => builder.with_key(key),
+            (None, Some(prefix)) => builder.with_key_prefix(prefix),
+            (None, None) => builder,
+        };
         let consumer = builder
             .start(Start::Offset(first.max(offsets.start)))
             .build()
@@ -150,42 +173,65 @@ pub(crate) async fn read(
         } else {
             offsets.end
         };
-        print_messages(consumer, first..end, selection.count.unwrap_or(u64::MAX)).await
+        print_messages(consumer, end, selection.count.unwrap_or(u64::MAX)).await
     });
     finish(printed.await, selection.follow)
 }
 
+/// Prints at most `remaining` messages whose offsets are below `end`.
 async fn print_messages(
     mut consumer: Consumer<Json>,
-    mut offsets: std::ops::Range<u64>,
+    end: u64,
     mut remaining: u64,
 ) -> Result<bool, Failure> {
     let mut events = consumer.events();
-    while remaining > 0 && !offsets.is_empty() {
+    while remaining > 0 {
+        // The report of a gap precedes the end that the gap may cause.
         smalti::select! {
-            message = consumer.recv_with_meta() => {
-                let Some((json, meta)) = message else {
-                    let reason = consumer.stopped().map(|it| format!(": {it}")).unwrap_or_default();
-                    return Err(Failure::Impossible(format!("reading was interrupted{reason}")));
-                };
-                if meta.sequence > offsets.start {
-                    eprintln!("warning: the offsets {:?} are not retained", offsets.start..meta.sequence);
-                }
-                Line::default().with("offset", Some(meta.sequence)).with("value", Some(json)).print()?;
-                (offsets.start, remaining) = (meta.sequence + 1, remaining - 1);
-            },
             event = events.recv() => match event {
                 Some(Ok(ConsumerEvent::Unsubscribed { peer, .. })) => {
                     eprintln!("warning: lost member {}; waiting for another one", peer.short());
                 }
-                // Retention has removed the remaining messages.
-                Some(Ok(ConsumerEvent::Lagged { messages, .. })) if messages >= offsets.end - offsets.start => {
-                    eprintln!("warning: the offsets {offsets:?} are not retained");
-                    break;
+                Some(Ok(ConsumerEvent::Lagged { messages, .. })) => {
+                    eprintln!("warning: up to {messages} messages are not retained");
                 }
-                _ => {}
+                Some(_) => {}
+                None => return Err(interrupted(&consumer)),
+            },
+            message = recv_before(&mut consumer, end) => {
+                let Some((json, meta)) = message? else { break };
+                Line::default().with("offset", Some(meta.sequence)).with("value", Some(json)).print()?;
+                remaining -= 1;
             },
         }
     }
     Ok(true)
+}
+
+/// Returns the next message, or `None` once the consumer has reached the offset `end`, which a
+/// filter or retention can skip. Cancel safe.
+async fn recv_before(
+    consumer: &mut Consumer<Json>,
+    end: u64,
+) -> Result<Option<(Json, Meta)>, Failure> {
+    poll_fn(|cx| {
+        let received = pin!(consumer.recv_with_meta()).poll(cx);
+        match received {
+            Poll::Ready(Some(message)) => {
+                Poll::Ready(Ok((message.1.sequence < end).then_some(message)))
+            }
+            _ if raw::next_offset(consumer) >= Some(end) => Poll::Ready(Ok(None)),
+            Poll::Ready(None) => Poll::Ready(Err(interrupted(consumer))),
+            Poll::Pending => Poll::Pending,
+        }
+    })
+    .await
+}
+
+fn interrupted(consumer: &Consumer<Json>) -> Failure {
+    let reason = consumer.stopped().map(|it| format!(": {it}"));
+    Failure::Impossible(format!(
+        "reading was interrupted{}",
+        reason.unwrap_or_default()
+    ))
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use smalti::Consistency;
 use smalti::collections::WriteError;
 use smalti::groups::{CommandError, Gateway};
-use smalti::logs::LogError;
+use smalti::logs::{Appended, LogError};
 use smalti_core::internal::raw::{CollectionKind, RawClient};
 
 use super::element::{RangeArguments, candidates, find_key, parse};
@@ -151,12 +151,21 @@ pub(crate) async fn append(
     arguments: WriteArguments,
     message: String,
     key: Option<String>,
+    id: Option<String>,
 ) -> Result<bool, Failure> {
     run(name, arguments, async |observer, gateway| {
         let log = super::log::open(observer, name, &gateway)?;
         let log = key.map_or_else(|| log.clone(), |key| log.with_key(key));
-        match log.append(parse(&message)).await {
-            Ok(offset) => Ok(Line::default().with("offset", Some(offset))),
+        let appended = match &id {
+            Some(id) => log.append_with_id(id, parse(&message)).await,
+            None => log.append(parse(&message)).await.map(Appended::New),
+        };
+        match appended {
+            Ok(appended) => {
+                let is_duplicate = id.map(|_| matches!(appended, Appended::Duplicate(_)));
+                let line = Line::default().with("offset", appended.offset());
+                Ok(line.with("duplicate", is_duplicate))
+            }
             Err(LogError::Command(CommandError::ReadOnly(()))) => Err(read_only()),
             Err(error) => Err(failed(error)),
         }

@@ -43,6 +43,11 @@ pub(crate) struct RetentionChange {
     #[arg(long, env = "SMALTI_EXPIRE_PRODUCERS_AFTER", value_name = "TIME")]
     #[arg(value_parser = parse_time)]
     expire_producers_after: Option<Duration>,
+
+    /// Ignore a repeated message id for this long
+    #[arg(long, env = "SMALTI_EXPIRE_IDS_AFTER", value_name = "TIME")]
+    #[arg(value_parser = parse_time)]
+    expire_ids_after: Option<Duration>,
 }
 
 impl RetentionChange {
@@ -51,6 +56,7 @@ impl RetentionChange {
             && self.max_bytes.is_none()
             && self.max_age.is_none()
             && self.expire_producers_after.is_none()
+            && self.expire_ids_after.is_none()
     }
 }
 
@@ -97,11 +103,13 @@ pub(crate) fn parse_offsets(text: &str) -> Result<Range<u64>, String> {
 pub(super) fn describe(retention: &Retention) -> String {
     let show = |limit: Option<String>| limit.unwrap_or_else(|| "unlimited".to_owned());
     format!(
-        "max-messages: {}, max-bytes: {}, max-age: {}, expire-producers-after: {}",
+        "max-messages: {}, max-bytes: {}, max-age: {}, expire-producers-after: {}, \
+         expire-ids-after: {}",
         show(retention.messages.map(|it| it.to_string())),
         show(retention.bytes.map(|it| it.to_string())),
         show(retention.age.map(human_duration)),
         human_duration(retention.producer_expiry),
+        human_duration(retention.duplicate_window),
     )
 }
 
@@ -120,6 +128,7 @@ pub(super) fn plan_retention(
     new.bytes = change.max_bytes.map_or(new.bytes, |it| it.0);
     new.age = change.max_age.map_or(new.age, |it| it.0);
     new.producer_expiry = change.expire_producers_after.unwrap_or(new.producer_expiry);
+    new.duplicate_window = change.expire_ids_after.unwrap_or(new.duplicate_window);
     let effect = format!(
         "the retention of {name} changes\n  from {}\n  to   {}\n\
          Messages beyond the limits are DELETED on every node, unless a consumer group has not acknowledged them.",

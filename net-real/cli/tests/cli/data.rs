@@ -253,6 +253,15 @@ async fn append_prints_the_offset() {
     let read = printed(&node, "log read sales --from 1").await;
     assert_eq!(read["value"], "refund");
     assert_eq!(log.append(price(6)).await.unwrap(), 2);
+    for is_duplicate in [false, true] {
+        let line = printed(&node, "append sales tip --message-key bob --message-id 7").await;
+        assert_eq!(line, json!({"offset": 3, "duplicate": is_duplicate}));
+    }
+    // The command ends although its filter skips the last message.
+    for filter in ["--message-key alice", "--prefix al"] {
+        let read = printed(&node, &format!("log read sales {filter}")).await;
+        assert_eq!(read, json!({"offset": 1, "value": "refund"}));
+    }
     node.shutdown().await;
 }
 

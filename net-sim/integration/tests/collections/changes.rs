@@ -17,7 +17,6 @@ fn follow(map: &mut BTreeMap<u32, u32>, change: &MapChange<u32, u32>) {
         MapChange::Inserted(key, value) => drop(map.insert(*key, *value)),
         MapChange::Removed(key) => drop(map.remove(key)),
         MapChange::Cleared => map.clear(),
-        _ => unreachable!("the test must handle the new variant"),
     }
 }
 

@@ -177,6 +177,7 @@ impl Jobs {
         let is_shipped = run.setup.has_shipped_settings;
         let exclusive = delivery
             .message
+            .id
             .key()
             .map_or(Exclusive::Offset(offset), Exclusive::Key);
         let holder = (offset, run.unique());

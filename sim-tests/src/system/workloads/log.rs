@@ -15,6 +15,8 @@ use smalti_sim::{
 };
 
 use super::jobs::{Jobs, WORKERS, WorkerRole};
+use super::log_filters::FilteredScans;
+use super::log_ids::RequestLedger;
 use crate::system::contract::Epoch;
 use crate::system::feed::Feed;
 use crate::system::run::{
@@ -35,6 +37,17 @@ pub(super) enum MessageId {
     Unique(u64),
     /// A message of `append_once`, with its producer and its sequence number.
     Numbered(Epoch, u32, u64),
+}
+
+impl MessageId {
+    /// Returns the key, by which the consumer group orders the message and consumers filter it.
+    pub(super) const fn key(self) -> Option<u8> {
+        let (Self::Unique(number) | Self::Numbered(_, _, number)) = self;
+        match number % 7 {
+            0 | 1 => None,
+            key => Some(key as u8),
+        }
+    }
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -61,18 +74,15 @@ impl LogMessage {
         self.payload.0 % 32 == 7
     }
 
-    /// Returns the key, by which the consumer group orders the message.
-    pub(super) const fn key(&self) -> Option<u8> {
-        match self.payload.0 % 7 {
-            0 | 1 => None,
-            key => Some(key as u8),
-        }
+    /// Returns the bytes of a key. Several keys share each prefix.
+    pub(super) const fn encode_key(key: u8) -> [u8; 2] {
+        [key % 2, key]
     }
 
     /// Returns a handle of `log` that appends messages with the key of this one.
     fn keyed<A>(&self, log: &Log<Self, A>) -> Log<Self, A> {
-        self.key()
-            .map_or_else(|| log.clone(), |key| log.with_key([key]))
+        let key = self.id.key().map(Self::encode_key);
+        key.map_or_else(|| log.clone(), |key| log.with_key(key))
     }
 }
 
@@ -83,6 +93,8 @@ pub(super) struct LogWorkload {
     /// The messages that may be in the log, each with the time of its first append.
     submitted: RefCell<BTreeMap<MessageId, Duration>>,
     feed: Feed<MessageId>,
+    scans: FilteredScans,
+    requests: PerEpoch<RequestLedger>,
     jobs: Jobs,
     /// The acknowledged appends, all of which a worker or a dead-letter handler must process.
     acknowledged: PerEpoch<BTreeSet<MessageId>>,
@@ -122,6 +134,10 @@ impl LogWorkload {
             2 => unlimited.max_bytes(64 << 10),
             _ => unlimited.max_age(3 * SECOND),
         };
+        let retention = match run.roll(3) {
+            0 => retention,
+            _ => retention.expire_ids_after(run.duration(5 * SECOND, 20 * SECOND)),
+        };
         Self {
             jobs: Jobs::new(run.clone()),
             stats: RefCell::default(),
@@ -130,6 +146,8 @@ impl LogWorkload {
             retention,
             appends: WriteLedger::default(),
             feed: Feed::default(),
+            scans: FilteredScans::default(),
+            requests: PerEpoch::default(),
             submitted: RefCell::default(),
             acknowledged: PerEpoch::default(),
             stopped: RefCell::default(),
@@ -178,7 +196,7 @@ impl LogWorkload {
                 .is_some_and(|limit| later.keys().map(size).sum::<u64>() >= limit)
     }
 
-    /// Consumes the log with one consumer after another.
+    /// Consumes the log with one consumer after another, with and without a filter.
     async fn consume(
         &self,
         replica: &Replica,
@@ -186,9 +204,11 @@ impl LogWorkload {
     ) -> Failure {
         let identify = |message| self.identify(&message);
         let may_be_removed = |offset| self.may_be_removed(offset);
-        self.feed
-            .consume(&self.run, replica, builder, identify, may_be_removed)
-            .await
+        let run = &self.run;
+        select! {
+            failure = self.feed.consume(run, replica, &builder, identify, may_be_removed) => failure,
+            failure = self.scans.consume(run, replica.name(), &self.feed, &builder, identify) => failure,
+        }
     }
 
     fn record_append(&self, epoch: Option<Epoch>, offset: u64, id: MessageId) {
@@ -245,8 +265,11 @@ impl LogWorkload {
 
     async fn produce<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) -> AppResult {
         wait_for_phase(Phase::Faults).await;
-        let appends =
-            futures_util::future::join(self.append(replica, log), self.append_once(replica, log));
+        let appends = futures_util::future::join3(
+            self.append(replica, log),
+            self.append_once(replica, log),
+            self.append_with_id(log),
+        );
         appends.await.1?;
         self.stopped.borrow_mut().insert(replica.name().to_owned());
         Ok(())
@@ -342,6 +365,40 @@ impl LogWorkload {
             }
         }
         Ok(())
+    }
+
+    /// Appends requests that all hosts repeat for 20 s, which exceeds some duplicate windows.
+    async fn append_with_id<A>(&self, log: &Log<LogMessage, A>) {
+        let run = &self.run;
+        while phase() < Phase::Check {
+            let epoch = run.epoch();
+            let request = run.elapsed().as_secs() / 10 + run.roll(2);
+            let number = run.unique() * 7 + run.roll(7);
+            let id = MessageId::Unique(number);
+            if let Some(mut requests) = self.requests.since(run, epoch) {
+                requests.begin(request, id, run.elapsed());
+            }
+            let message = self.submit(id);
+            let log = message.keyed(log);
+            // A loss can remove ids, so each epoch has its own.
+            match log
+                .append_with_id(format!("{epoch:?} {request}"), message)
+                .await
+            {
+                Ok(appended) => {
+                    if let Some(mut requests) = self.requests.since(run, epoch) {
+                        let window = self.retention.duplicate_window;
+                        requests.complete(request, id, appended, window, run.elapsed());
+                    }
+                    match appended {
+                        Appended::New(offset) => self.record_append(epoch, offset, id),
+                        Appended::Duplicate(_) => drop(self.submitted.borrow_mut().remove(&id)),
+                    }
+                }
+                Err(error) => self.appends.fail(number, error),
+            }
+            sleep(run.duration(Duration::ZERO, 4 * SECOND)).await;
+        }
     }
 
     /// Runs a worker or a dead-letter handler, and joins again if the consumer group was lost.
@@ -478,6 +535,15 @@ impl Workload for LogWorkload {
         let skipped = self.backlog();
         assert!(skipped.is_empty(), "no worker has processed {skipped:?}");
 
-        self.feed.replay(run, control, known_end).await
+        self.scans
+            .check(run, control, &self.feed, known_end)
+            .await?;
+        self.feed.replay(run, control, known_end).await?;
+        if let Some(requests) = self.requests.current(run)
+            && let Some(sequence) = self.feed.sequence.current(run)
+        {
+            requests.check(&sequence.messages);
+        }
+        Ok(())
     }
 }

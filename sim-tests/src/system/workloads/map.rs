@@ -2,7 +2,8 @@
 //! clients contribute to the same history.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,9 @@ use smalti_sim::linearizability::{
     Checker, HistoryOf, Keyed, KeyedOp, Register, RegisterOp, RegisterOutput,
 };
 use smalti_sim::time::SimTime;
-use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, wait_for_phase};
+use smalti_sim::{
+    AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
+};
 
 use crate::system::SECOND;
 use crate::system::contract::Epoch;
@@ -39,6 +42,9 @@ enum MapKey {
 
 type Entries = Map<MapKey, Payload>;
 type PlainMap = BTreeMap<MapKey, u64>;
+type MapRange = (Bound<MapKey>, Bound<MapKey>);
+/// The result of a strong read, unless it has failed.
+type MapRead = Option<(Option<Version>, PlainMap)>;
 type Registers = Keyed<MapKey, Register<Option<u64>>>;
 
 pub(super) struct MapWorkload {
@@ -53,6 +59,8 @@ pub(super) struct MapWorkload {
     watches: RefCell<BTreeMap<String, (Option<Version>, PlainMap)>>,
     /// The result of the latest strong read of each host, after the writes have stopped.
     finals: RefCell<BTreeMap<String, PlainMap>>,
+    /// The hosts whose cache has reached the version of such a read.
+    caught_up: RefCell<BTreeSet<String>>,
 }
 
 fn plain(view: &CollectionView<Entries>) -> PlainMap {
@@ -64,9 +72,20 @@ fn apply(contents: &mut PlainMap, changes: Vec<MapChange<MapKey, Payload>>) {
         match change {
             MapChange::Inserted(key, value) => contents.insert(key, value.0),
             MapChange::Removed(key) => contents.remove(&key),
-            other => panic!("no write causes {other:?}"),
+            MapChange::Cleared => panic!("no write clears the map"),
         };
     }
+}
+
+async fn read_member(map: &Reader<Entries>) -> MapRead {
+    let view = map.strong().await.ok()?;
+    Some((view.version(), plain(&view)))
+}
+
+async fn read_client(map: &CollectionClient<Entries>) -> MapRead {
+    let all = map.range(.., usize::MAX).await.ok()?;
+    let contents = all.result.iter().map(|(key, value)| (*key, value.0));
+    Some((all.version, contents.collect()))
 }
 
 fn client_name(host: &str) -> String {
@@ -89,6 +108,7 @@ impl MapWorkload {
             ttls: TimerLedger::default(),
             watches: RefCell::default(),
             finals: RefCell::default(),
+            caught_up: RefCell::default(),
         }
     }
 
@@ -133,11 +153,7 @@ impl MapWorkload {
                 (Some(writer), 4) => self.write_pair(writer, local).await,
                 (Some(writer), 5) => self.write_session(writer).await,
                 _ => {
-                    let strong = async {
-                        let view = map.strong().await.ok()?;
-                        Some((view.version(), plain(&view)))
-                    };
-                    let read = self.read(client, replica.name(), strong).await;
+                    let read = self.read(client, replica.name(), read_member(map)).await;
                     assert!(!regresses(seen, read), "a strong read is stale");
                     continue;
                 }
@@ -171,14 +187,7 @@ impl MapWorkload {
                 (true, 0..=3) => self.write_register(client, map, remote).await,
                 (true, 4) => self.write_pair(map, remote).await,
                 (true, 5) => self.write_session(map).await,
-                _ => {
-                    let strong = async {
-                        let all = map.range(.., usize::MAX).await.ok()?;
-                        let contents = all.result.iter().map(|(key, value)| (*key, value.0));
-                        Some((all.version, contents.collect()))
-                    };
-                    self.read(client, name, strong).await
-                }
+                _ => self.read(client, name, read_client(map)).await,
             };
             assert!(
                 !regresses(seen, version),
@@ -288,7 +297,7 @@ impl MapWorkload {
         &self,
         client: ClientId,
         name: &str,
-        strong: impl Future<Output = Option<(Option<Version>, PlainMap)>>,
+        strong: impl Future<Output = MapRead>,
     ) -> Option<Version> {
         let (run, is_final) = (&self.run, phase() == Phase::Check);
         let read = StrongRead::begin(run);
@@ -350,6 +359,56 @@ impl MapWorkload {
         }
     }
 
+    /// Brings the cache of a range up to the versions of strong reads, and compares it with them.
+    async fn catch_up(
+        &self,
+        name: &str,
+        start: impl Fn(MapRange) -> Watch<MapChange<MapKey, Payload>>,
+        read: impl AsyncFn() -> MapRead,
+    ) -> Failure {
+        let run = &self.run;
+        loop {
+            let keys = match run.roll(2) {
+                0 => (Bound::Unbounded, Bound::Unbounded),
+                _ => (
+                    Bound::Included(MapKey::Pair(false)),
+                    Bound::Included(MapKey::Pair(true)),
+                ),
+            };
+            let mut watch = start(keys);
+            let mut cache = PlainMap::new();
+            let mut replaced_at = None;
+            for _ in 0..=run.roll(16) {
+                sleep(run.duration(Duration::ZERO, 4 * SECOND)).await;
+                let is_final = phase() == Phase::Check;
+                let Some((Some(target), mut expected)) = read().await else {
+                    continue;
+                };
+                let exceeds =
+                    |it: Version| it.generation != target.generation || it.index > target.index;
+                while let Some(next) = watch.next_until(target).await? {
+                    match next {
+                        Ok(changed) => {
+                            assert!(!exceeds(changed.version), "a watch passes its target");
+                            apply(&mut cache, changed.changes);
+                        }
+                        Err(lagged) => {
+                            replaced_at = Some(lagged.version);
+                            cache.clear();
+                            apply(&mut cache, lagged.contents);
+                        }
+                    }
+                }
+                expected.retain(|key, _| keys.contains(key));
+                assert!(
+                    replaced_at.is_some_and(exceeds) || cache == expected,
+                    "a watch has {cache:?} instead of {expected:?} at {target:?}"
+                );
+                (self.caught_up.borrow_mut()).extend(is_final.then(|| name.to_owned()));
+            }
+        }
+    }
+
     fn watched_version(&self, name: &str) -> Option<Version> {
         self.watches.borrow().get(name)?.0
     }
@@ -387,9 +446,12 @@ impl MapWorkload {
         } else {
             (opening(replica, builder.online_reader()).await?, None)
         };
+        let watch_range = |keys| map.watch_range(keys, None);
+        let read = async || read_member(&map).await;
         select! {
             failure = self.operate(replica, &map, writer.as_ref()) => failure,
             failure = self.watch(replica.name(), |since| map.watch(since)) => failure,
+            failure = self.catch_up(replica.name(), watch_range, read) => failure,
         }
     }
 
@@ -402,9 +464,12 @@ impl MapWorkload {
                 .await
         };
         let (map, name) = (self.run.client(connect).await?, client_name(replica.name()));
+        let watch_range = |keys| map.watch_range(keys, None);
+        let read = async || read_client(&map).await;
         select! {
             failure = self.operate_as_client(&name, &map) => failure,
             failure = self.watch(&name, |since| map.watch(since)) => failure,
+            failure = self.catch_up(&name, watch_range, read) => failure,
         }
     }
 }
@@ -457,6 +522,11 @@ impl Workload for MapWorkload {
         let state = || (self.finals.take(), self.watches.take());
         self.run
             .eventually(control, goal, has_converged, state)
+            .await?;
+        let have_caught_up = || hosts.iter().all(|it| self.caught_up.borrow().contains(it));
+        let goal = "all watches reach the version of a read";
+        self.run
+            .eventually(control, goal, have_caught_up, || self.caught_up.take())
             .await?;
         let checker = Checker::new(Keyed::new(Register::new(None)));
         checker.check(&self.history.borrow()).assert_linearizable();

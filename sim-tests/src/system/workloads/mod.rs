@@ -11,6 +11,8 @@ pub(super) mod intrusion;
 mod jobs;
 mod leases;
 mod log;
+mod log_filters;
+mod log_ids;
 mod machine;
 mod map;
 pub(super) mod outages;

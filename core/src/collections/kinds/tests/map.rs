@@ -64,7 +64,6 @@ impl Model for MapModel {
             MapChange::Inserted(key, value) => drop(self.0.insert(key, value)),
             MapChange::Removed(key) => assert!(self.0.remove(&key).is_some()),
             MapChange::Cleared => self.0.clear(),
-            _ => unreachable!("the test must handle the new variant"),
         }
     }
 

@@ -134,7 +134,6 @@ impl Model for QueueModel {
             }
             QueueChange::Removed(key) => assert!(self.entries.remove(&key).is_some()),
             QueueChange::Cleared => self.entries.clear(),
-            _ => unreachable!("the test must handle the new variant"),
         }
     }
 

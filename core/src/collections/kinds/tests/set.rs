@@ -37,7 +37,6 @@ impl Model for SetModel {
             SetChange::Inserted(item) => assert!(self.0.insert(item)),
             SetChange::Removed(item) => assert!(self.0.remove(&item)),
             SetChange::Cleared => self.0.clear(),
-            _ => unreachable!("the test must handle the new variant"),
         }
     }
 

@@ -69,7 +69,6 @@ impl Model for VecModel {
             VecChange::Removed(index) => drop(self.0.remove(index)),
             VecChange::Swapped(a, b) => self.0.swap(a, b),
             VecChange::Truncated(len) => self.0.truncate(len),
-            _ => unreachable!("the test must handle the new variant"),
         }
     }
 

@@ -291,6 +291,42 @@ fn a_client_with_another_key_type_cannot_stop_the_members() {
 }
 
 #[test]
+fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
+    run(1, async |cluster| {
+        let nodes = [cluster.node("a"), cluster.node(OUTSIDER)];
+        let map = Prices::builder(&nodes[0], MAP).online_writer().await?;
+        let client = Prices::builder(&nodes[1], MAP).client().await?;
+        let mut watches = [
+            map.watch_range(Prefix("a"), None),
+            client.watch_range(Prefix("a"), None),
+        ];
+        map.insert("a".into(), 1).await?;
+        let unchanged = map.remove("absent".into()).await?.version;
+        map.insert("a".into(), 2).await?;
+        let unrelated = map.insert("b".into(), 3).await?.version;
+        let other = Prices::builder(&nodes[0], "other").online_writer().await?;
+        let foreign = other.insert("a".into(), 4).await?.version;
+        for watch in &mut watches {
+            for (value, version) in [(1, unchanged), (2, unrelated)] {
+                let next = watch.next_until(version).await?.expect("a change is left");
+                assert_eq!(next?.changes, [inserted("a", value)]);
+                assert_eq!(soon(watch.next_until(version)).await?, None);
+            }
+            let next = soon(watch.next_until(foreign))
+                .await?
+                .expect("the watch lags");
+            assert_eq!(next.unwrap_err().contents, [inserted("a", 2)]);
+            assert_eq!(watch.next_until(foreign).await?, None);
+        }
+        map.insert("a".into(), 5).await?;
+        for watch in &mut watches {
+            assert_eq!(watch.next().await.unwrap()?.changes, [inserted("a", 5)]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn members_and_clients_have_the_same_operations_on_ranges() {
     run(1, async |cluster| {
         let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
