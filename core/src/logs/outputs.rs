@@ -8,10 +8,10 @@ use bytes::Bytes;
 use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_collections::log::split_key;
-use smalti_consensus::clients::{FollowEnd, GatewayRefusal};
+use smalti_consensus::clients::{FollowEnd, GatewayRefusal, KeyFilter};
 use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventPosition, EventStart, FilteredEvents, FollowStep, KeyFilter,
-    PositionError, SelectedEvent,
+    EventBatch, EventEpoch, EventPosition, EventStart, FilteredEvents, FollowStep, PositionError,
+    SelectedEvent,
 };
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};

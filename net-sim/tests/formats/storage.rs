@@ -195,7 +195,8 @@ fn check_files(files: &Files) -> Outcome {
     if !format!("{table:?}").contains("Tombstone {") {
         return Err("the registrations have no tombstone".into());
     }
-    let peer: PeerAddr = str::from_utf8(&files["data/peers"])?.trim_end().parse()?;
+    let line = str::from_utf8(&files["data/peers"])?.trim_end();
+    let peer: PeerAddr = line.trim_end_matches(" new").parse()?;
     if peer.id != SecretKey::from("peer").peer_id() {
         return Err(format!("the known peer is {peer}").into());
     }

@@ -1,6 +1,9 @@
 //! Tests of the log's state together with the workers of several nodes, with a deliberate bug for
 //! each rule.
 
+mod deduplication;
+mod keys;
+
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
@@ -84,22 +87,6 @@ impl TestLog {
                 .unwrap();
             self.events.push(event.into());
         }
-    }
-
-    fn append_once(&mut self, producer: &str, sequence: u64) -> Result<Appended, LogRefusal> {
-        let producer = producer.to_owned();
-        let id = Some(Deduplication::Sequence(ProducerSequence {
-            producer,
-            sequence,
-        }));
-        self.state
-            .append(&self.config, id, &[0], context(&self.effects))
-    }
-
-    fn append_with_id(&mut self, id: u64) -> Result<Appended, LogRefusal> {
-        let id = Some(Deduplication::Id(IdHash::of(&id.to_le_bytes())));
-        self.state
-            .append(&self.config, id, &[0], context(&self.effects))
     }
 
     fn moment(&self) -> Moment {
@@ -511,66 +498,6 @@ fn a_restarted_node_receives_the_messages_of_its_crash() {
     assert_eq!(log.recv(worker, 9).len(), 3);
 }
 
-#[test]
-fn waiting_messages_are_not_pending() {
-    let mut log = TestLog::new(None);
-    let (worker, max_pending) = (log.join(0), Some(2));
-    log.configure(ConsumerSettings {
-        max_pending,
-        ..ConsumerSettings::default()
-    });
-    log.append(&("a".repeat(5_000) + "b"));
-    assert_eq!(log.offsets(worker, 1), [(0, 1)]);
-    assert_eq!(log.offsets(worker, 1), [(5_000, 1)]);
-    let status = log.status();
-    assert_eq!(
-        (status.pending, status.waiting, status.lag),
-        (2, 4_999, 5_001)
-    );
-}
-
-#[test]
-fn discarding_a_key_includes_its_backlog_but_no_later_message() {
-    let mut log = TestLog::new(None);
-    let (worker, max_pending) = (log.join(0), Some(1));
-    log.configure(ConsumerSettings {
-        max_pending,
-        ..ConsumerSettings::default()
-    });
-    log.append("aabaa");
-    log.control(LogControl::DiscardWaiting(MessageKey::new(b"a")))
-        .unwrap();
-    log.append("a.");
-    for offset in [0, 2, 5, 6] {
-        let batch = log.recv(worker, 9);
-        assert_eq!(
-            Vec::from_iter(batch.iter().map(|it| it.claimed.offset)),
-            [offset]
-        );
-        log.ack(batch[0]);
-    }
-}
-
-#[test]
-#[ignore = "slow; runs in the long tier"]
-fn the_key_that_reaches_the_limit_of_waiting_messages_is_reported() {
-    let mut log = TestLog::new(None);
-    let worker = log.join(0);
-    log.append("bba");
-    log.recv(worker, 2);
-    log.append(&"a".repeat(999_998));
-    assert_eq!(log.state.blocking_key(), None);
-    log.append("aac");
-    let key = MessageKey::new(b"a");
-    assert_eq!(
-        log.state.blocking_key(),
-        Some((key.clone(), GROUP.to_owned()))
-    );
-    assert_eq!(log.offsets(worker, 1), []);
-    assert_eq!(log.control(LogControl::DiscardWaiting(key)), Ok(999_999));
-    assert_eq!(log.offsets(worker, 1), [(1_000_003, 1)]);
-}
-
 fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
     let (hanging, other) = (log.join(0), log.join(1));
     log.append(".");
@@ -697,28 +624,6 @@ fn a_retry_blocks_only_its_own_key(mut log: TestLog) {
     assert_eq!(log.offsets(worker, 9), [(3, 1)]);
 }
 
-#[test]
-fn the_keys_of_a_backlog_are_read_from_its_messages() {
-    let mut log = TestLog::new(None);
-    let max_pending = Some(2);
-    log.configure(ConsumerSettings {
-        max_pending,
-        ..ConsumerSettings::default()
-    });
-    let worker = log.join(0);
-    log.append("abccd.");
-    let mut batches = Vec::new();
-    while log.status().lag > 0 {
-        assert!(log.status().pending <= 2);
-        let batch = log.recv(worker, 9);
-        batches.extend(
-            (!batch.is_empty()).then(|| Vec::from_iter(batch.iter().map(|it| it.claimed.offset))),
-        );
-        batch.into_iter().for_each(|it| log.ack(it));
-    }
-    assert_eq!(batches, [[0, 1], [2, 4], [3, 5]]);
-}
-
 fn a_late_acknowledgement_does_not_free_the_key(mut log: TestLog) {
     let (slow, second, third) = (log.join(0), log.join(1), log.join(2));
     log.append("aa");
@@ -769,67 +674,7 @@ fn a_dead_letter_survives_without_later_messages(mut log: TestLog) {
     assert_eq!(log.state.copy(0), None);
 }
 
-fn a_producer_expires_with_its_messages(mut log: TestLog) {
-    log.control(LogControl::Delete).unwrap();
-    log.effects
-        .set_retention(Retention::default().max_messages(1));
-    log.append_once("old", 0).unwrap();
-    log.append_once("retained", 0).unwrap();
-    assert_eq!(log.append_once("old", 0), Ok(Appended::Duplicate(Some(0))));
-    log.effects.advance(3_600 * SECOND);
-    // Any append triggers the expiry, even a rejected one.
-    log.append_once("other", 1).unwrap_err();
-    assert_eq!(
-        log.append_once("retained", 0),
-        Ok(Appended::Duplicate(Some(1))),
-        "a producer with a retained message is remembered"
-    );
-    assert_eq!(log.append_once("old", 1), Err(LogRefusal::ProducerExpired));
-    assert_eq!(Vec::from_iter(log.state.producers()), [("retained", 1)]);
-}
-
-fn an_id_is_remembered_for_the_window_after_its_first_append(mut log: TestLog) {
-    assert_eq!(log.append_with_id(7), Ok(Appended::New(0)));
-    log.effects.advance(119 * SECOND);
-    let snapshot = smalti_base::wire::encode(&log.state).unwrap();
-    log.state = smalti_base::wire::decode(&snapshot).unwrap();
-    let duplicate = Ok(Appended::Duplicate(Some(0)));
-    assert_eq!(log.append_with_id(7), duplicate, "the id is remembered");
-    log.effects.advance(SECOND);
-    assert_eq!(log.append_with_id(7), Ok(Appended::New(1)));
-}
-
-#[test]
-fn an_id_that_is_used_again_survives_the_removal_of_its_earlier_record() {
-    let mut log = TestLog::new(None);
-    (0..200).for_each(|id| assert_eq!(log.append_with_id(id), Ok(Appended::New(id))));
-    log.effects.advance(120 * SECOND);
-    assert_eq!(log.append_with_id(199), Ok(Appended::New(200)));
-    log.append(".....");
-    assert_eq!(log.append_with_id(199), Ok(Appended::Duplicate(Some(200))));
-}
-
-#[test]
-fn a_full_table_refuses_only_new_ids_until_the_oldest_expires() {
-    let mut log = TestLog::new(None);
-    log.append_with_id(0).unwrap();
-    log.effects.advance(60 * SECOND);
-    log.append_with_id(1).unwrap();
-    log.state.ids.fill();
-    assert_eq!(log.append_with_id(2), Err(LogRefusal::TooManyIds));
-    assert_eq!(log.append_with_id(0), Ok(Appended::Duplicate(Some(0))));
-    log.append(".");
-    log.effects.advance(60 * SECOND);
-    assert_eq!(log.append_with_id(2), Ok(Appended::New(3)));
-    assert_eq!(log.append_with_id(3), Err(LogRefusal::TooManyIds));
-}
-
-const RULES: [MutantTest<TestLog>; 21] = [
-    (
-        Mutant::MessageIdExpiresEarly,
-        an_id_is_remembered_for_the_window_after_its_first_append,
-        "the id is remembered",
-    ),
+const RULES: [MutantTest<TestLog>; 19] = [
     (
         Mutant::LapsedDeliveryKept,
         a_lapsed_delivery_returns_once_it_is_dropped,
@@ -924,11 +769,6 @@ const RULES: [MutantTest<TestLog>; 21] = [
         Mutant::DeadLetterNotHeld,
         a_dead_letter_survives_without_later_messages,
         "an uncopied dead letter is retained",
-    ),
-    (
-        Mutant::RetainedProducerExpires,
-        a_producer_expires_with_its_messages,
-        "a producer with a retained message is remembered",
     ),
 ];
 

@@ -19,8 +19,8 @@ pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
     CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, FollowEnd, GatewayAccepted,
-    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, MESSAGE_LEN_MAX, Service,
-    WATCHES_MAX,
+    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, KeyFilter, MESSAGE_LEN_MAX,
+    Service, WATCHES_MAX,
 };
 pub use self::selection::{
     Candidate, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,

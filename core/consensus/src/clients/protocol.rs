@@ -10,7 +10,6 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
 use crate::VersionLimit;
-use crate::events::KeyFilter;
 use crate::keys::{MemberProof, OperatorProof};
 use crate::replica::Applied;
 use crate::{Batch, COMMAND_LEN_MAX, Generation, Member, Sequence, SessionId, Term, Version};
@@ -61,6 +60,26 @@ pub enum Service {
         /// Whether the client also accepts a member without a leader.
         allows_stale: bool,
     },
+}
+
+/// Selects the messages of a log by their keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyFilter {
+    /// The messages with this key.
+    Exact(Bytes),
+    /// The messages with a key that starts with these bytes.
+    Prefix(Bytes),
+}
+
+impl KeyFilter {
+    /// Returns whether the filter selects a message with `key`.
+    #[must_use]
+    pub fn matches(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Exact(wanted) => key == wanted,
+            Self::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
 }
 
 /// The reason why the stream from a member has ended.

@@ -9,7 +9,7 @@ mod protocol;
 mod tracker;
 
 pub use self::follower::{EventFollower, FollowStep};
-pub use self::protocol::{EventReply, FilteredEvents, KeyFilter, SelectedEvent};
+pub use self::protocol::{EventReply, FilteredEvents, SelectedEvent};
 pub(crate) use self::tracker::{EventTracker, SyncPoint};
 pub use crate::common::events::{
     BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage, EventPosition,

@@ -10,27 +10,7 @@ use smalti_base::time::WallTime;
 use crate::clients::GatewayRefusal;
 use crate::{EventBatch, EventDigest, EventPosition};
 
-/// Selects the messages of a log by their keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyFilter {
-    /// The messages with this key.
-    Exact(Bytes),
-    /// The messages with a key that starts with these bytes.
-    Prefix(Bytes),
-}
-
-impl KeyFilter {
-    /// Returns whether the filter selects a message with `key`.
-    #[must_use]
-    pub fn matches(&self, key: &[u8]) -> bool {
-        match self {
-            Self::Exact(wanted) => key == wanted,
-            Self::Prefix(prefix) => key.starts_with(prefix),
-        }
-    }
-}
-
-/// The events that a [`KeyFilter`] has selected from consecutive offsets of one epoch.
+/// The events that a [filter](crate::clients::KeyFilter) has selected from consecutive offsets of one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilteredEvents {
     /// The first scanned offset.
@@ -45,7 +25,7 @@ pub struct FilteredEvents {
     pub selected: Vec<SelectedEvent>,
 }
 
-/// An event that a [`KeyFilter`] has selected.
+/// An event that a [filter](crate::clients::KeyFilter) has selected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelectedEvent {
     /// The offset of the event.

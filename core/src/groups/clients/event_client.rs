@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
-use smalti_consensus::clients::{FollowEnd, SelectionInput, Service};
+use smalti_consensus::clients::{FollowEnd, KeyFilter, SelectionInput, Service};
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventStart,
-    FollowStep, KeyFilter,
+    FollowStep,
 };
 
 use super::search::{MemberSearch, SearchEvent};

@@ -7,10 +7,9 @@ use smalti_base::mutant;
 use smalti_collections::log::split_key;
 use smalti_consensus::Index;
 use smalti_consensus::clients::OFFLINE_TIMEOUT;
-use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL};
+use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL, KeyFilter};
 use smalti_consensus::events::{
-    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, KeyFilter,
-    SelectedEvent,
+    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, SelectedEvent,
 };
 
 use super::server::{ClientProtocol, queue};

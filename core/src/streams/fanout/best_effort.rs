@@ -22,8 +22,11 @@ impl FanoutState {
     /// Releases the oldest segments of each send queue, as long as only best-effort subscriptions
     /// have yet to take them.
     ///
-    /// A short queue is spared, because its consumer may keep up while another queue is full.
+    /// A queue is spared if that would not make room. Its writer may not have had a turn yet.
     pub(super) fn shed_best_effort(&mut self, capacity: Capacity) {
+        if self.best_effort.is_empty() {
+            return;
+        }
         let mut by_queue = BTreeMap::<_, Vec<_>>::new();
         for id in &self.best_effort {
             if let Some(cursor) = self.cursors.remove(id) {
@@ -34,14 +37,22 @@ impl FanoutState {
         // Below half of the shared limit, the other consumers can always make room.
         let queues = by_queue.keys().filter_map(|it| self.send_queue(*it));
         let is_large = queues.map(SendQueue::bytes).sum::<usize>() >= BYTES_MAX / 2;
+        let mut others = self
+            .cursors
+            .values()
+            .filter(|it| !by_queue.contains_key(&it.selected));
+        let is_blocked = others.any(|cursor| {
+            let send_queue = self.send_queue(cursor.selected);
+            send_queue.is_some_and(|it| capacity.is_reached(it.load(), it.bytes()))
+        });
+        let is_cause =
+            |it: &SendQueue| !is_blocked && (is_large || capacity.is_long(it.messages()));
         for (selected, mut cursors) in by_queue {
             let send_queue = match selected {
                 None => Some(&mut self.all),
                 Some(number) => self.selected.get_mut(number),
             };
-            if let Some(send_queue) =
-                send_queue.filter(|it| is_large || capacity.is_long(it.messages()))
-            {
+            if let Some(send_queue) = send_queue.filter(|it| is_cause(it)) {
                 send_queue.shed(&mut cursors, &mut self.undelivered);
             }
             self.cursors.extend(cursors);

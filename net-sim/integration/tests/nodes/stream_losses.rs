@@ -160,9 +160,10 @@ fn a_fast_and_a_stalled_tap_do_not_change_the_stream() {
 #[test]
 fn the_drop_of_a_slow_consumer_names_the_remedies() {
     let log = on_node(async |node| {
-        let _stalled = node.streams().consume::<Bytes>();
+        let builder = node.streams().consumer::<Bytes>();
+        let _stalled = builder.with_buffer_size(1).build()?;
         let mut fast = node.streams().consume::<Bytes>();
-        let producer = node.streams().produce();
+        let producer = node.streams().producer().with_buffer_size(16).build()?;
         join(export(&producer), read(&mut fast, Duration::ZERO)).await;
         Ok(())
     });

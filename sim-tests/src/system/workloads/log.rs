@@ -16,7 +16,7 @@ use smalti_sim::{
 
 use super::jobs::{Jobs, WORKERS, WorkerRole};
 use super::log_filters::FilteredScans;
-use super::log_ids::RequestLedger;
+use super::log_ids::IdLedger;
 use crate::system::contract::Epoch;
 use crate::system::feed::Feed;
 use crate::system::run::{
@@ -94,7 +94,7 @@ pub(super) struct LogWorkload {
     submitted: RefCell<BTreeMap<MessageId, Duration>>,
     feed: Feed<MessageId>,
     scans: FilteredScans,
-    requests: PerEpoch<RequestLedger>,
+    requests: PerEpoch<IdLedger>,
     jobs: Jobs,
     /// The acknowledged appends, all of which a worker or a dead-letter handler must process.
     acknowledged: PerEpoch<BTreeSet<MessageId>>,

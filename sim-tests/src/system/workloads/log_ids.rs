@@ -12,7 +12,7 @@ use crate::system::SECOND;
 
 /// The model of the requests of one epoch.
 #[derive(Default)]
-pub(super) struct RequestLedger {
+pub(super) struct IdLedger {
     requests: BTreeMap<u64, ModelRequest>,
 }
 
@@ -26,7 +26,7 @@ struct ModelRequest {
     offsets: BTreeSet<u64>,
 }
 
-impl RequestLedger {
+impl IdLedger {
     pub(super) fn begin(&mut self, request: u64, attempt: MessageId, now: Duration) {
         let model = self.requests.entry(request).or_insert(ModelRequest {
             began: now,
