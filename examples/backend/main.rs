@@ -78,7 +78,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let b = start(Network::builder("memory").with_bootstrap(a.local().addr())).await?;
     let c = start(Network::builder("memory").with_bootstrap(a.local().addr())).await?;
 
-    let (producer, mut consumer) = (b.streams().produce::<u64>(), c.streams().consume::<u64>());
+    let producer = b.streams().produce::<u64>();
+    let mut consumer = c.streams().consume::<u64>();
     producer.send(42).await?;
     assert_eq!(consumer.recv().await, Some(42));
     println!("a message has arrived");

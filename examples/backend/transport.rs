@@ -41,7 +41,8 @@ impl Switch {
 
     pub(crate) fn bind(self: &Arc<Self>, config: EndpointConfig) -> Arc<dyn Endpoint> {
         let ip = std::net::Ipv6Addr::from_bits((0xfd << 120) + u128::from(self.next_number()));
-        let (id, address) = (config.secret_key.peer_id(), SocketAddr::from((ip, 4400)));
+        let id = config.secret_key.peer_id();
+        let address = SocketAddr::from((ip, 4400));
         let (sender, incoming) = mpsc::channel(BACKLOG);
         lock(&self.listeners).insert(address, (id, config.protocols, sender));
         Arc::new(Port {
@@ -148,7 +149,8 @@ struct Duplex<T>(mpsc::Sender<T>, AsyncMutex<mpsc::Receiver<T>>);
 
 impl<T> Duplex<T> {
     fn pair() -> [Self; 2] {
-        let (one, other) = (mpsc::channel(BACKLOG), mpsc::channel(BACKLOG));
+        let one = mpsc::channel(BACKLOG);
+        let other = mpsc::channel(BACKLOG);
         [Self(one.0, other.1.into()), Self(other.0, one.1.into())]
     }
 }
@@ -243,7 +245,8 @@ impl Connection for Link {
             };
             let mut pipes = lock(&self.shared.pipes);
             self.close_reason().map_or(Ok(()), Err)?;
-            let (outward, inward) = (Pipe::open(), Pipe::open());
+            let outward = Pipe::open();
+            let inward = Pipe::open();
             pipes.retain(|pipe| pipe.strong_count() > 0);
             pipes.extend([outward.2, inward.2]);
             slot.send((inward.0, outward.1));

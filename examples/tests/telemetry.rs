@@ -26,7 +26,8 @@ fn the_spans_of_commands_and_handlers_are_children_of_application_spans() {
     commands.retain(|span| field(span, "ParentSpanId") == delivery);
     assert_eq!(commands.len(), 2, "{printed}");
     assert!(commands[0].contains("stock"), "{printed}");
-    let (caller, handler) = (of("checkout")[0], of("price")[0]);
+    let caller = of("checkout")[0];
+    let handler = of("price")[0];
     assert_eq!(
         field(handler, "ParentSpanId"),
         field(caller, "SpanId"),

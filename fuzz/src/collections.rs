@@ -59,7 +59,8 @@ pub fn seeds() -> Vec<Seed> {
 }
 
 fn act<C: Collection>(script: &mut Script<'_>) {
-    let (mut one, mut other) = (CollectionMachine::new::<C>(), CollectionMachine::new::<C>());
+    let mut one = CollectionMachine::new::<C>();
+    let mut other = CollectionMachine::new::<C>();
     for index in 1..=COMMANDS_MAX {
         if script.is_empty() || one.conflict().is_some() {
             break;

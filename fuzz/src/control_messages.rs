@@ -97,8 +97,10 @@ fn call(message: &[u8]) {
 /// table acts as the peer, so that the script can obtain probes with a valid proof.
 fn relay_packets(mut script: Script<'_>) {
     let address = |script: &mut Script<'_>| SocketAddr::from(([10, 0, 0, script.byte() % 4], 7));
-    let (mut tables, mut now) = ([PathTable::default(), PathTable::default()], Instant::ZERO);
-    let (mut in_flight, mut ends) = (Vec::new(), Vec::new());
+    let mut tables = [PathTable::default(), PathTable::default()];
+    let mut now = Instant::ZERO;
+    let mut in_flight = Vec::new();
+    let mut ends = Vec::new();
     while !script.is_empty() {
         let action = script.byte();
         let table = &mut tables[usize::from(action & 1)];
@@ -123,7 +125,8 @@ fn relay_packets(mut script: Script<'_>) {
                 continue;
             }
             2 => {
-                let (from, to) = (address(&mut script), address(&mut script));
+                let from = address(&mut script);
+                let to = address(&mut script);
                 table.moved(from, to);
                 ends.push(to);
                 continue;
@@ -140,7 +143,8 @@ fn relay_packets(mut script: Script<'_>) {
             },
             _ => script.bytes().to_vec(),
         };
-        let (from, before) = (address(&mut script), in_flight.len());
+        let from = address(&mut script);
+        let before = in_flight.len();
         let _ = table.knows(&packet);
         match table.take(now, from, &packet, None, || 1, &mut in_flight) {
             PacketAction::Quic(peer) => assert!(is_synthetic(&peer) && packet.len() > HEADER_LEN),

@@ -99,7 +99,8 @@ impl OverlayNode {
             1 => Input::Disconnected(self.peer(script).id),
             2 => Input::ConnectFailed(self.peer(script).id),
             3 => {
-                let (from, message) = (self.peer(script).id, self.message(script));
+                let from = self.peer(script).id;
+                let message = self.message(script);
                 Input::Message { from, message }
             }
             4 => {
@@ -113,7 +114,8 @@ impl OverlayNode {
             }
             _ => {
                 let len = script.below(256);
-                let (from, bytes) = (self.peer(script).id, script.take(len));
+                let from = self.peer(script).id;
+                let bytes = script.take(len);
                 match Message::decode(bytes, self.driver.machine.catalog()) {
                     Ok(message) => Input::Message { from, message },
                     Err(_) => return,

@@ -101,7 +101,8 @@ fn frames(input: &[u8]) {
     let (expected, end) = drain(&mut whole);
 
     let mut chunked = FrameBuffer::new(len_max);
-    let (mut frames, mut chunked_end) = (Vec::new(), Ok(()));
+    let mut frames = Vec::new();
+    let mut chunked_end = Ok(());
     let mut left = stream.clone();
     while !left.is_empty() && chunked_end.is_ok() {
         // The chunk lengths are derived from the stream's bytes, so that they consume no input.
@@ -238,7 +239,8 @@ fn event_request(input: &[u8]) {
 
 /// Checks that no sequence of replies makes a consumer repeat events or skip them silently.
 fn event_replies(input: &[u8]) {
-    let (mut follower, mut next) = (EventFollower::new(EventStart::Oldest), None);
+    let mut follower = EventFollower::new(EventStart::Oldest);
+    let mut next = None;
     for reply in decode::<Vec<EventReply>>(input).unwrap_or_default() {
         match follower.handle(reply) {
             Ok(FollowStep::Started(position)) => {
@@ -284,7 +286,8 @@ fn segment(input: &[u8]) {
     let Ok(segment) = Segment::parse(Bytes::copy_from_slice(input)) else {
         return;
     };
-    let (first, count) = (segment.next_sequence(), segment.left());
+    let first = segment.next_sequence();
+    let count = segment.left();
     let mut written = BytesMut::new();
     let mut writer = SegmentWriter::begin(&mut written, first, segment.at());
     let mut left = segment;
@@ -308,7 +311,8 @@ fn selected_segment(input: &[u8]) {
     let Ok(mut left) = Segment::parse_selected(Bytes::copy_from_slice(input)) else {
         return;
     };
-    let (first, end) = (left.first(), left.end());
+    let first = left.first();
+    let end = left.end();
     let mut position = Progress::new(first);
     assert_eq!(position.advance_over(&left), Ok(0), "nothing is missing");
     assert_eq!(position.next(), end);
@@ -507,7 +511,8 @@ fn event_messages() -> (ClientRequest, Vec<EventReply>) {
         next,
         ..EventPosition::default()
     };
-    let (group, exporter) = (GroupId::named("fuzz"), CONTEXT.exporter);
+    let group = GroupId::named("fuzz");
+    let exporter = CONTEXT.exporter;
     let request = ClientRequest {
         group,
         proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),

@@ -114,8 +114,10 @@ impl Cluster {
 /// Measures how many entries per second are written and replicated to the reader.
 async fn rates(cluster: &Cluster) {
     for (in_flight, entries) in [(1, 1), (256, 1), (4, BATCH_LEN)] {
-        let (start, since) = (Instant::now(), cpu_time());
-        let (mut written, mut next) = (0_u64, 0_u64);
+        let start = Instant::now();
+        let since = cpu_time();
+        let mut written = 0_u64;
+        let mut next = 0_u64;
         let mut calls = FuturesUnordered::new();
         let mut maps = cluster.maps.iter().cycle();
         loop {

@@ -136,7 +136,8 @@ async fn run(mib: u64, directory: &Path) {
     println!("saved a snapshot of {mib} MiB in {:.1?}", start.elapsed());
 
     for action in ["joined", "restarted"] {
-        let (committed, start) = (leader.committed(), Instant::now());
+        let committed = leader.committed();
+        let start = Instant::now();
         let (second, joiner) = member(Some(&first), directory.join("second")).await;
         let caught_up = joiner.when().committed().reaches(committed);
         caught_up.await.expect("the new member has stopped");

@@ -489,7 +489,8 @@ mod tests {
 
     #[test]
     fn work_is_dropped_and_never_runs_if_no_thread_can_be_spawned() {
-        let (held, mut stored) = (Arc::new(()), None);
+        let held = Arc::new(());
+        let mut stored = None;
         let work = held.clone();
         let run = Box::new(move || panic!("{work:?} ran although spawning failed"));
         let is_spawned = try_spawn(run, |run| {

@@ -64,7 +64,8 @@ fn warm_start() {
     const ID: StoreId = unique_id!("durable map of the benchmark");
     let writing = |simulation: Simulation, keys: Range<u32>| {
         let hosts = (0..3).fold(simulation, |simulation, number| {
-            let (name, keys) = (format!("host-{number}"), keys.clone());
+            let name = format!("host-{number}");
+            let keys = keys.clone();
             let on_disk = |builder: NetworkBuilder| builder.with_data_dir("data");
             simulation.host_with(&name, on_disk, move |network| {
                 let keys = keys.clone();

@@ -106,7 +106,8 @@ pub fn chance(rng: &mut impl Rng, ppm: u32) -> bool {
 
 /// Returns a random duration from `low` to `high` inclusive, with nanosecond resolution.
 pub fn between(rng: &mut impl Rng, low: Duration, high: Duration) -> Duration {
-    let (low, high) = (nanos(low), nanos(high));
+    let low = nanos(low);
+    let high = nanos(high);
     let span = high.saturating_sub(low).saturating_add(1);
     Duration::from_nanos(low + below(rng, span))
 }
@@ -118,7 +119,8 @@ pub(crate) fn log_uniform(rng: &mut impl Rng, range: RangeInclusive<u64>) -> u64
     let len = bits(low) + below(rng, bits(high).saturating_sub(bits(low)) + 1);
     // The numbers of `len` bits that are in the range.
     let least = len.checked_sub(1).map_or(0, |shift| 1_u64 << shift);
-    let (low, high) = (low.max(least), high.min(least + least.saturating_sub(1)));
+    let low = low.max(least);
+    let high = high.min(least + least.saturating_sub(1));
     low + below(rng, high.saturating_sub(low) + 1)
 }
 
@@ -177,7 +179,8 @@ mod tests {
     #[test]
     fn durations_stay_within_their_bounds() {
         let mut rng = Streams::new(5).stream("between");
-        let (low, high) = (Duration::from_nanos(3), Duration::from_nanos(5));
+        let low = Duration::from_nanos(3);
+        let high = Duration::from_nanos(5);
         let mut seen = [false; 3];
         for _ in 0..200 {
             let sample = between(&mut rng, low, high);

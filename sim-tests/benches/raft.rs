@@ -161,7 +161,8 @@ fn commits(in_flight: u64, seconds: f64) {
     let mut group = Group::new(&Config::default());
     let leader = group.leader().expect("the group should have a leader");
     let command = Bytes::from_static(&COMMAND);
-    let (mut called, mut elapsed) = (0, 0.0);
+    let mut called = 0;
+    let mut elapsed = 0.0;
     let begun = Clock::now();
     while elapsed < seconds {
         for _ in 0..256 {

@@ -12,7 +12,8 @@ fn campaign(arguments: &[&str]) -> Output {
 }
 
 fn text(output: &Output) -> String {
-    let (out, error) = (&output.stdout, &output.stderr);
+    let out = &output.stdout;
+    let error = &output.stderr;
     format!(
         "{}{}",
         String::from_utf8_lossy(out),
@@ -31,7 +32,8 @@ fn full_nodes_are_deterministic_across_processes() {
     let arguments = [
         "replay", "system", "--seed", "5", "--nodes", "3", "--faults",
     ];
-    let (first, second) = (campaign(&arguments), campaign(&arguments));
+    let first = campaign(&arguments);
+    let second = campaign(&arguments);
     assert!(first.status.success(), "{}", text(&first));
     assert!(text(&first).contains("trace hash: "), "{}", text(&first));
     assert_eq!(text(&first), text(&second));

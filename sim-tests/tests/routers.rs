@@ -97,9 +97,13 @@ fn hosts_behind_all_nat_types_connect_and_most_get_a_direct_path() {
     let direct = pairs(&is_direct);
     check(2, |seed| {
         let delivered = Delivered::default();
-        let (seen, all, direct) = (delivered.clone(), all.clone(), direct.clone());
+        let seen = delivered.clone();
+        let all = all.clone();
+        let direct = direct.clone();
         heartbeat_simulation(seed, &nats, &delivered).script(move |control| {
-            let (delivered, all, direct) = (seen.clone(), all.clone(), direct.clone());
+            let delivered = seen.clone();
+            let all = all.clone();
+            let direct = direct.clone();
             async move {
                 delivered.borrow_mut().clear();
                 control.wait_until(|| *delivered.borrow() == all).await;
@@ -156,7 +160,8 @@ fn host_is_dialled_at_the_address_that_relays_observe() {
     let is_reached = Rc::new(RefCell::new(false));
     let reached = is_reached.clone();
     let simulation = heartbeat_simulation(5, &[Some(Nat::FullCone)], &Delivered::default());
-    let (relay, other) = (simulation.peer_id("relay"), simulation.peer_id("host 0"));
+    let relay = simulation.peer_id("relay");
+    let other = simulation.peer_id("host 0");
     let simulation = simulation.service_with(
         "dialer",
         |builder| builder.with_relay_mode(RelayMode::Disabled),

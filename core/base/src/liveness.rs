@@ -85,7 +85,8 @@ impl WatchedPeer {
             return false;
         }
         if now.since(self.period_start) >= GAP_MEMORY {
-            (self.longest, self.period_start) = ([0, self.longest[0]], now);
+            self.longest = [0, self.longest[0]];
+            self.period_start = now;
         }
         if self.gap <= GAP_MAX {
             self.longest[0] = self.longest[0].max(self.gap);
@@ -248,7 +249,8 @@ mod tests {
 
     impl Harness {
         fn new(mut detector: Detector, traffic: Traffic) -> Self {
-            let (now, sample) = (Instant::ZERO, Sample::default());
+            let now = Instant::ZERO;
+            let sample = Sample::default();
             detector.watch(now, PEER, traffic, sample);
             Self {
                 detector,

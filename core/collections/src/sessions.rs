@@ -190,7 +190,8 @@ impl SessionKeeper {
 
     /// Forgets the node's session.
     pub(crate) fn end(&mut self) {
-        (self.current, self.deadline) = (None, Moment::default());
+        self.current = None;
+        self.deadline = Moment::default();
     }
 
     /// Returns the next time after `now` at which an update can become due.
@@ -213,7 +214,8 @@ impl SessionExpiry {
     ) {
         let mut before = std::mem::take(&mut self.0);
         for (id, session) in sessions {
-            let (sequence, ttl) = (session.sequence, Duration::from_millis(session.ttl_ms));
+            let sequence = session.sequence;
+            let ttl = Duration::from_millis(session.ttl_ms);
             let known = before.remove(id).filter(|it| it.sequence == sequence);
             let due = now + ttl + ttl / 4;
             let observed = known.unwrap_or(ObservedSession { sequence, ttl, due });

@@ -54,7 +54,8 @@ fn interval((start, end): &KeyRange) -> Option<Interval<Cut>> {
         Bound::Excluded(key) => Cut::At(key.clone(), !is_end),
         Bound::Unbounded => unbounded,
     };
-    let (start, end) = (cut(start, false, Cut::Lowest), cut(end, true, Cut::Highest));
+    let start = cut(start, false, Cut::Lowest);
+    let end = cut(end, true, Cut::Highest);
     (start < end).then(|| Interval::new(start, end))
 }
 

@@ -556,7 +556,8 @@ impl Eq for VerifiedEntry {}
 
 impl fmt::Debug for VerifiedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, version) = (self.id, self.version);
+        let id = self.id;
+        let version = self.version;
         write!(
             f,
             "{id:?} {:?} {}.{}",
@@ -716,7 +717,8 @@ mod tests {
 
     #[test]
     fn signature_by_another_key_is_rejected() {
-        let (key, other) = (SecretKey::from("k"), SecretKey::from("other"));
+        let key = SecretKey::from("k");
+        let other = SecretKey::from("other");
         let refused = Err(not_signed_by(key.peer_id()));
         assert_eq!(VerifiedEntry::sign(entry(&key), &other), refused);
         let forged = VerifiedEntry::sign_own(entry(&key), &other).unwrap();

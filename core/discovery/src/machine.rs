@@ -119,7 +119,8 @@ impl Discovery {
     #[must_use]
     pub fn new(now: Instant, identity: Identity, mut config: Config, rng: ChaCha8Rng) -> Self {
         config.tags.truncate(super::TAGS_MAX);
-        let (network, wall) = (identity.network, identity.wall);
+        let network = identity.network;
+        let wall = identity.wall;
         let own = LocalEntryState::new(identity, &config);
         let mut machine = Self {
             records: Records::new(now, network, own.id(), wall, &config),
@@ -177,7 +178,8 @@ impl Discovery {
     }
 
     fn schedule_announcement(&mut self, now: Instant) {
-        let (mean, jitter) = (self.config.announce_interval, self.config.announce_jitter);
+        let mean = self.config.announce_interval;
+        let jitter = self.config.announce_jitter;
         self.announce_at = match self.leaving {
             None => now + context!(self, now).jittered(mean, jitter),
             Some(_) => Instant::FAR_FUTURE,
@@ -704,7 +706,8 @@ impl Machine for Discovery {
 
     fn handle(&mut self, now: Instant, input: Input) {
         if let (Input::Request { request, .. }, true) = (&input, self.is_leaving()) {
-            let (request, result) = (*request, Err(RequestError::Left));
+            let request = *request;
+            let result = Err(RequestError::Left);
             self.outputs.push_back(Output::Done { request, result });
             return;
         }

@@ -110,7 +110,8 @@ impl<'a> AdminClient<'a> {
         &self,
         command: Command,
     ) -> Result<(Link<AdminProtocol>, VerifiedMember), OperationError> {
-        let (peer, group) = (self.peer, self.group);
+        let peer = self.peer;
+        let group = self.group;
         let mut link = self.connections.open::<AdminProtocol>(peer).await?;
         let session = session(&link, group)?;
         let request = Request {

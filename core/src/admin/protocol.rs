@@ -143,7 +143,8 @@ pub(super) async fn send_parts(
     mut pipe: DuplexStream,
     progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<(), LinkError> {
-    let (peer, mut total) = (sender.connection().peer(), 0);
+    let peer = sender.connection().peer();
+    let mut total = 0;
     let mut buffer = vec![0; PART_LEN];
     while let Ok(len @ 1..) = pipe.read(&mut buffer).await {
         let part = AdminMessage::Part(Bytes::copy_from_slice(&buffer[..len]));

@@ -150,7 +150,8 @@ impl AdminResponder {
     }
 
     async fn send_backup(&mut self, group: GroupId) -> Result<(), LinkError> {
-        let (groups, (mut writer, reader)) = (&self.node.groups, pipe());
+        let groups = &self.node.groups;
+        let (mut writer, reader) = pipe();
         let take = async move { groups.backup(group, &mut writer).await.map(drop) };
         let (sender, _) = self.link.halves();
         let (taken, sent) = join(
@@ -167,7 +168,8 @@ impl AdminResponder {
         request: &Request,
         authorized: impl Fn() -> F,
     ) -> Result<(), LinkError> {
-        let (groups, (mut writer, reader)) = (&self.node.groups, pipe());
+        let groups = &self.node.groups;
+        let (mut writer, reader) = pipe();
         let link = &mut self.link;
         let receive = async move {
             while let Some(part) = recv_part(groups.tasks(), link).await? {

@@ -61,7 +61,8 @@ impl<C: Collection> Replicated for C {
         builder: CollectionBuilder<'_, C>,
     ) -> BoxFuture<'_, Result<CollectionClient<C>, Error>> {
         Box::pin(async move {
-            let (groups, config) = (builder.network.groups(), builder.config);
+            let groups = builder.network.groups();
+            let config = builder.config;
             let gateway = config.group(groups, C::KIND, builder.id)?.connect().await?;
             let access = CollectionAccess::new(GroupAccess::client(&gateway), config.version, None);
             Ok(Writer::with(access, gateway))

@@ -492,10 +492,8 @@ mod tests {
 
     #[test]
     fn setters_commute() {
-        let (node, own) = (
-            Config::default().with_log_window(1),
-            Config::default().with_log_window(2),
-        );
+        let node = Config::default().with_log_window(1);
+        let own = Config::default().with_log_window(2);
         let minute = Duration::from_secs(60);
         let overrides = |config: CollectionConfig| config.with_voters(3).with_recover_after(minute);
         let expected = |base: &Config| base.clone().with_max_voters(3).with_recover_after(minute);

@@ -203,7 +203,8 @@ fn size_of_row(row: &Row) -> usize {
 
 /// Takes the rows for one part from `changes`.
 fn next_rows(changes: &mut impl Iterator<Item = AnyChange>, with_values: bool) -> CollectionReply {
-    let (mut rows, mut size) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut size = 0;
     while size < PART_BYTES
         && let Some(change) = changes.next()
     {
@@ -225,8 +226,11 @@ struct GatewayWatches {
 impl GatewayWatches {
     /// Ends `watch` with its `first` item and those that are available after it.
     fn answer(&mut self, watch: WatchId, first: WatchItem) -> WatchEvent {
-        let (mut answer, mut part) = (ReadAnswer::default(), Vec::new());
-        let (mut next, mut size, mut sent) = (Some(first), 0, 0);
+        let mut answer = ReadAnswer::default();
+        let mut part = Vec::new();
+        let mut next = Some(first);
+        let mut size = 0;
+        let mut sent = 0;
         // If changes were missed after the first item, the client's next request learns of that.
         while let Some(item) = next {
             let (version, changes) = match item {
@@ -244,7 +248,8 @@ impl GatewayWatches {
                 break;
             }
             part.push((version, rows));
-            (answer.version, size) = (Some(version), size + len);
+            answer.version = Some(version);
+            size = size + len;
             if size - sent >= PART_BYTES {
                 (answer.parts).push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
                 sent = size;

@@ -30,7 +30,8 @@ pub(super) fn start(group: &Group, id: StoreId, shared: &Arc<MemberShared>) {
 
 async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
     let runtime = commands.tasks.runtime();
-    let (mut timer, mut expiry) = (Timer::new(runtime.clone()), SessionExpiry::default());
+    let mut timer = Timer::new(runtime.clone());
+    let mut expiry = SessionExpiry::default();
     let mut command: Option<BoxFuture<'_, ()>> = None;
     let mut updated = Condition::counted(shared.snapshot.published(), &commands.status);
     loop {
@@ -49,7 +50,8 @@ async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
         {
             observer::report(observer::Event::LeaseExpired(id));
             tracing::info!(leases = %id.label(), "expiring the leases of an unresponsive node");
-            let (mut operations, commands) = (Operations::default(), &commands);
+            let mut operations = Operations::default();
+            let commands = &commands;
             operations.push(&LeaseOperation::Expire(expired.to_vec()));
             command = Some(Box::pin(async move {
                 // After a failure, the sessions become due again.

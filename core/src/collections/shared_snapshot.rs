@@ -120,7 +120,8 @@ impl SharedSnapshot {
     pub(super) fn publish(&self, mut machine: Box<CollectionMachine>, version: Option<Version>) {
         let mut state = self.lock();
         state.applied = version;
-        (state.latest, state.is_hidden) = (version, machine.is_hidden());
+        state.latest = version;
+        state.is_hidden = machine.is_hidden();
         // Reads continue to see the earlier contents, so their version must not advance.
         if !state.is_hidden {
             state.version = version;
@@ -173,7 +174,8 @@ impl SharedSnapshot {
     }
 
     fn release(&self, state: MutexGuard<'_, PublishedState>) {
-        let (published, waiting) = (state.published, state.waiting);
+        let published = state.published;
+        let waiting = state.waiting;
         drop(state);
         if waiting > 0 {
             self.machine_returned.notify_all();
@@ -237,7 +239,9 @@ impl SharedSnapshot {
         read: impl FnOnce(&mut WatchTable, Option<PublishedHistory<'_>>) -> R,
     ) -> R {
         let state = &mut *self.lock();
-        let (machine, view, version) = (state.machine.as_deref(), &state.view, state.latest);
+        let machine = state.machine.as_deref();
+        let view = &state.view;
+        let version = state.latest;
         let history = machine
             .map(CollectionMachine::history)
             .or(state.history.as_ref());

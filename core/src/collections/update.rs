@@ -133,7 +133,8 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
             (queues.clone().downcast()).expect("a map has one pair of types");
         // The barrier is dropped after `result`, which closes the reply.
         let barrier = SubmitBarrier(&queues);
-        let (commands, (reply, result)) = (&self.access.access.commands, oneshot::channel());
+        let commands = &self.access.access.commands;
+        let (reply, result) = oneshot::channel();
         let is_submitted = Arc::new(AtomicBool::new(false));
         let update = QueuedUpdate {
             apply,
@@ -179,7 +180,8 @@ struct KeyUpdater<K: Key, V> {
 impl<K: Key, V: Value> KeyUpdater<K, V> {
     async fn run(mut self) {
         let Some(key) = self.key.clone() else { return };
-        let (mut updates, mut known) = (Vec::new(), None);
+        let mut updates = Vec::new();
+        let mut known = None;
         while self.take_queued(&mut updates) {
             let stored = match known {
                 Some(stored) => Ok(stored),
@@ -230,7 +232,8 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
     ) -> Result<Option<Bytes>, CommandError<()>> {
         let current = stored.as_ref().map(|bytes| decode::<V>(Some(bytes)));
         let current = current.transpose().map_err(not_read)?;
-        let (mut values, mut ttl) = (Vec::<Option<V>>::new(), None);
+        let mut values = Vec::<Option<V>>::new();
+        let mut ttl = None;
         for mut update in std::mem::take(updates) {
             let previous = values.last().unwrap_or(&current).clone();
             // A removal also removes the TTL, so later updates need another command.
@@ -258,10 +261,8 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         );
         let mut batch = Batch::<Map<K, V>>::new();
         let index = batch.push::<Result<(), Option<Bytes>>>(&operation);
-        let (mut commit, included) = (
-            self.access.commit(batch.operations),
-            &mut updates[..values.len()],
-        );
+        let mut commit = self.access.commit(batch.operations);
+        let included = &mut updates[..values.len()];
         // Safety: the first poll fixes the order among the handle's writes. A caller that cancels
         // its update passes the lock before its next write, so that write cannot be overtaken.
         let started = poll_fn(|cx| {

@@ -74,7 +74,8 @@ impl Connection for Loopback {
     fn open(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>> {
         Box::pin(async {
             self.close_reason().map_or(Ok(()), Err)?;
-            let ((send, their_recv), (their_send, recv)) = (pipe(), pipe());
+            let (send, their_recv) = pipe();
+            let (their_send, recv) = pipe();
             self.incoming
                 .lock()
                 .ignore_poison()
@@ -238,7 +239,8 @@ impl RecvStream for LoopbackReceiver {
         if let Some(code) = pipe.reset {
             return Poll::Ready(Err(StreamError::Reset(code)));
         }
-        let (limit, mut taken) = (limit.max(1), 0);
+        let limit = limit.max(1);
+        let mut taken = 0;
         while taken < limit
             && let Some(mut chunk) = pipe.chunks.pop_front()
         {

@@ -340,7 +340,8 @@ impl Connections {
             return Ok(admitted.guard());
         }
         let connection = Arc::new(Loopback::new(peer, protocol));
-        let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
+        let violations = self.0.violations.clone();
+        let tasks = self.tasks().clone();
         let admitted =
             AdmittedConnection::new(connection, PeerHello { incarnation }, violations, tasks);
         table.open.insert((peer, protocol), admitted.clone());
@@ -427,7 +428,8 @@ impl Connections {
             Ok(peer_hello) => {
                 self.0.addresses.observe(peer, connection.remote_address());
                 self.close_if_relay_has_stopped(&*connection);
-                let (violations, tasks) = (self.0.violations.clone(), self.tasks().clone());
+                let violations = self.0.violations.clone();
+                let tasks = self.tasks().clone();
                 self.install(&AdmittedConnection::new(
                     connection, peer_hello, violations, tasks,
                 ));

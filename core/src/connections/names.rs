@@ -90,7 +90,8 @@ impl Connections {
     }
 
     async fn look_up(&self, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
-        let (mut addresses, mut failure) = (Vec::new(), None);
+        let mut addresses = Vec::new();
+        let mut failure = None;
         for host in hosts {
             let resolving = self.tasks().runtime().resolve(host.clone());
             let resolved = self.tasks().timeout(RESOLVE_TIMEOUT, "resolve", resolving);

@@ -82,7 +82,8 @@ impl<P: Protocol> Listener<P> {
         while let Some(link) = self.accept().await {
             let permit = Permit(Arc::new(self.limits.budget.reserve(link.peer(), OVERHEAD)));
             let connection = link.guard().connection().clone();
-            let (timers, refusals) = (tasks.clone(), self.limits.refusals.clone());
+            let timers = tasks.clone();
+            let refusals = self.limits.refusals.clone();
             let handler = handler.clone();
             tasks.spawn(name, async move {
                 if let Err(reason) = handle(&timers, link, permit, handler).await {

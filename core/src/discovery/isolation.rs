@@ -26,7 +26,8 @@ pub(crate) fn warn_if_isolated(
     if bootstrap.is_empty() && !is_searching {
         return;
     }
-    let (timers, mut catalog) = (tasks.clone(), discovery.catalog_watch());
+    let timers = tasks.clone();
+    let mut catalog = discovery.catalog_watch();
     tasks.spawn("wait for the first peer", async move {
         let found = catalog.wait_for(|catalog| lasting_peers(catalog).next().is_some());
         let found = timers.timeout(WARN_AFTER, "first peer", found).await;

@@ -93,7 +93,8 @@ impl Links {
 
     /// Opens a link to `peer` in the background.
     pub(super) fn connect(&self, peer: PeerId) {
-        let (connections, events) = (self.connections.clone(), self.events.clone());
+        let connections = self.connections.clone();
+        let events = self.events.clone();
         self.receiving.spawn("open gossip link", async move {
             let event = match connections.open::<Gossip>(peer).await {
                 Ok(link) => Event::LinkUp {
@@ -113,7 +114,8 @@ impl Links {
     /// Opens a link in the background to any node that responds at `at`. The state machine knows
     /// that node by the placeholder id `placeholder`.
     pub(super) fn connect_at(&self, placeholder: PeerId, at: BootstrapPeer) {
-        let (connections, events) = (self.connections.clone(), self.events.clone());
+        let connections = self.connections.clone();
+        let events = self.events.clone();
         self.receiving.spawn("open gossip link", async move {
             let opening = async {
                 let peer = connections.identify(&at, Gossip::ALPN).await?.id;
@@ -156,7 +158,8 @@ impl Links {
             number: self.links_opened,
         };
         let (queue, queued) = mpsc::channel(QUEUED_MESSAGES_MAX);
-        let (events, catalog) = (self.events.clone(), self.catalog.clone());
+        let events = self.events.clone();
+        let catalog = self.catalog.clone();
         let closing = CancellationToken::new();
         let connection = link.guard().connection().clone();
         let closed = linger_expired(self.tasks.clone(), closing.clone(), connection);
@@ -192,7 +195,8 @@ impl Links {
         if let Err(mpsc::error::TrySendError::Full(_)) = queue.try_send(message.encode()) {
             tracing::debug!(peer = %peer.short(), "a neighbour reads too slowly");
             link.queue = None;
-            let (id, events) = (link.id, self.events.clone());
+            let id = link.id;
+            let events = self.events.clone();
             self.receiving.spawn("report slow neighbour", async move {
                 let _ = events.send(Event::LinkLost(id)).await;
             });

@@ -104,7 +104,8 @@ async fn renew<E: fmt::Display>(
 /// the wall clock can be set back. `start` is an earlier reading of both clocks.
 async fn renewal_due(tasks: &Tasks, start: (Instant, WallTime), expires: WallTime) {
     let runtime = tasks.runtime();
-    let (now, wall) = (runtime.now(), runtime.wall());
+    let now = runtime.now();
+    let wall = runtime.wall();
     // If the wall clock was set back, it overstates the remaining lifetime. So compute a second
     // wall time, by adding the elapsed monotonic time to `start`, and use the later of the two.
     // Ignore this extrapolated time if it is past the expiry. If the clock was ahead at `start` and

@@ -40,7 +40,8 @@ impl SharedMachineState {
     fn advance(&mut self, now: Instant) -> Instant {
         // Threads read the clock before they take the lock, so their readings can be out of order.
         self.now = self.now.max(now);
-        let (expected, wall) = (self.machine.wall(self.now), self.runtime.wall());
+        let expected = self.machine.wall(self.now);
+        let wall = self.runtime.wall();
         if wall.since(expected).max(expected.since(wall)) > WALL_DEVIATION_MAX {
             self.machine.handle(self.now, Input::Wall(wall));
         }

@@ -72,7 +72,8 @@ impl TicketStore {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
         let mut salt = [0; 16];
         salt.copy_from_slice(&seed[..16]);
-        let (tickets, added) = (Mutex::default(), AtomicU64::new(0));
+        let tickets = Mutex::default();
+        let added = AtomicU64::new(0);
         Self(Arc::new(TicketStoreInner {
             salt,
             tickets,
@@ -252,7 +253,8 @@ mod tests {
 
     #[test]
     fn version_tag_does_not_repeat_after_a_removal() {
-        let (store, class) = (TicketStore::new([0; 32]), TicketClass::from("pass"));
+        let store = TicketStore::new([0; 32]);
+        let class = TicketClass::from("pass");
         let tags = ["first", "second"].map(|data| {
             let added = store.put(Ticket::new(class, data), None, None, WallTime::default());
             assert_eq!(added, Ok(()));

@@ -360,7 +360,8 @@ impl DiscoveryWorker {
     /// Measures the round-trip time to `peer` on an existing connection, or on a new one if there
     /// is none.
     fn probe(&self, peer: PeerId) {
-        let (connections, events) = (self.connections.clone(), self.events.clone());
+        let connections = self.connections.clone();
+        let events = self.events.clone();
         self.receiving.spawn("probe", async move {
             let sample = match connections.rtt(peer) {
                 Some(rtt) => Some(rtt),

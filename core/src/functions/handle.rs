@@ -190,7 +190,8 @@ impl Functions {
 
     /// Returns the state that all callers of `function` share.
     pub(super) fn pool(&self, function: FunctionId) -> Arc<Mutex<Pool>> {
-        let (runtime, pools) = (self.0.tasks.runtime(), &mut self.registry().pools);
+        let runtime = self.0.tasks.runtime();
+        let pools = &mut self.registry().pools;
         if let Some(pool) = pools.get(&function) {
             return pool.clone();
         }

@@ -97,7 +97,9 @@ pub(super) struct SharedResponder {
 impl SharedResponder {
     /// Returns a responder, and the value whose drop cancels its call.
     pub(super) fn new(outbox: Arc<Outbox>, id: CallId) -> (Self, oneshot::Sender<()>) {
-        let ((cancel, cancelled), token, has_ended) = (oneshot::channel(), None, false);
+        let (cancel, cancelled) = oneshot::channel();
+        let token = None;
+        let has_ended = false;
         (
             Self {
                 outbox,
@@ -127,7 +129,8 @@ impl SharedResponder {
 
     /// Queues the only response. Returns `None` if the call is cancelled first.
     async fn answer(&mut self, outgoing: Outgoing, on_wait: impl FnOnce()) -> Option<()> {
-        let (room, len) = (&self.outbox.room, outgoing.len() as u32);
+        let room = &self.outbox.room;
+        let len = outgoing.len() as u32;
         let permit = match room.clone().try_acquire_many_owned(len) {
             Ok(permit) => permit,
             Err(_) => {

@@ -285,7 +285,9 @@ impl FunctionServer {
             () = responder.cancelled() => return Err(None),
             result = wait => result?,
         }
-        let (deadline, attempt, metadata) = (slot.deadline, call.attempt, call.metadata);
+        let deadline = slot.deadline;
+        let attempt = call.attempt;
+        let metadata = call.metadata;
         Ok((
             start,
             CallContext {

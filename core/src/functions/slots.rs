@@ -34,7 +34,8 @@ struct SlotsState {
 impl Slots {
     /// Spawns the timer, which ends when the result is dropped.
     pub(super) fn start(tasks: &Tasks, limits: HandlerLimits) -> Arc<Self> {
-        let (runtime, rearm) = (tasks.runtime().clone(), Arc::new(Notify::new()));
+        let runtime = tasks.runtime().clone();
+        let rearm = Arc::new(Notify::new());
         let mut timer = Timer::new(runtime.clone());
         let state = Mutex::new(SlotsState {
             admission: Admission::new(limits),

@@ -55,7 +55,8 @@ pub async fn read_encoded<T>(log: &Log<T, Gateway>, offset: u64) -> Result<Bytes
 
 /// Returns a builder for a consumer of the messages or events of the gateway's group.
 pub fn outputs<E: Datum>(network: &Network, gateway: &Gateway) -> OutputConsumerBuilder<E> {
-    let (groups, credentials) = (network.groups().clone(), gateway.credentials().clone());
+    let groups = network.groups().clone();
+    let credentials = gateway.credentials().clone();
     let name = groups.name_of(credentials.group());
     OutputConsumerBuilder::new(Ok((groups, name, credentials)))
 }

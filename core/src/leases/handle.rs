@@ -74,7 +74,8 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
         is_online: bool,
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
-            let (tasks, settings) = (builder.network.session_tasks(), builder.settings());
+            let tasks = builder.network.session_tasks();
+            let settings = builder.settings();
             let table = builder.table().writer().await?;
             let access = (builder.id, table.access.clone());
             let start = |in_use| tasks.start_leases(access, settings, Some(in_use));
@@ -105,7 +106,8 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
     fn connect(builder: CollectionBuilder<'_, Self>) -> BoxFuture<'_, Result<Self::Client, Error>> {
         Box::pin(async move {
             let table = builder.table().client().await?;
-            let (tasks, access) = (builder.network.session_tasks(), table.access.clone());
+            let tasks = builder.network.session_tasks();
+            let access = table.access.clone();
             Ok(Leases {
                 inner: Arc::new(Gateway::clone(&table)),
                 replica: None,
@@ -179,7 +181,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         let lease = loop {
             match self.request(key.clone(), value.clone(), true).await {
                 Err(error) if error.is_retryable() => {
-                    let (tasks, leases) = (&access.commands.tasks, &access.commands.name);
+                    let tasks = &access.commands.tasks;
+                    let leases = &access.commands.name;
                     warn_limited!(tasks, %leases, %error, "still waiting for a lease");
                     access.groups.sleep(RETRY_DELAY, "retry of a lease").await;
                 }
@@ -267,7 +270,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         value: V,
         may_wait: bool,
     ) -> Result<Option<Lease<K, V>>, Error> {
-        let (any_key, value) = (AnyKey::new(key.clone()), AnyValue::new(value));
+        let any_key = AnyKey::new(key.clone());
+        let value = AnyValue::new(value);
         let granted = self.task.acquire(any_key, value, may_wait).await?;
         Ok(granted.map(|(grant, claim)| Lease::new(key, grant, claim)))
     }

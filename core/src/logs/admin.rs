@@ -33,7 +33,8 @@ impl ExportedLog {
     }
 
     pub(crate) fn stats(&self) -> LogStats {
-        let (status, bytes) = (self.store.status(), self.store.stored_len());
+        let status = self.store.status();
+        let bytes = self.store.stored_len();
         self.shared
             .state()
             .stats(status.first..status.lineage.end(), bytes)
@@ -82,10 +83,8 @@ pub(crate) fn operator_command(
         }
         ConsumerGroupChange::Delete => LogControl::Delete,
     };
-    let (command, mut commands) = (
-        LogOperation::Control(name, control),
-        CommandsBuilder::default(),
-    );
+    let command = LogOperation::Control(name, control);
+    let mut commands = CommandsBuilder::default();
     let written = commands.push_with(|out| LogCommand::encode(&command.into(), out));
     written.expect("a command without a message can always be encoded");
     Ok(Some(commands.take()))

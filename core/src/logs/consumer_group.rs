@@ -336,7 +336,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         };
         let query = LogQuery::Status(name.to_string());
         let status = log.persist(|| log.query::<Option<ConsumerStatus>>(ReadMode::Weak, &query));
-        let (offset, exists) = (start.unwrap_or(first), status.await?.is_some());
+        let offset = start.unwrap_or(first);
+        let exists = status.await?.is_some();
         match exists {
             false if offset < first => return Err(LogError::NotRetained { offset, first }),
             false if offset > end => return Err(LogError::InvalidOffset { offset, end }),
@@ -506,7 +507,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> GroupConsumer<T> {
         deliveries: &[LogDelivery<T>],
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         let runs = deliveries.chunk_by(|one, next| {
-            let (one, next) = (&one.state, &next.state);
+            let one = &one.state;
+            let next = &next.state;
             one.generation == next.generation && Arc::ptr_eq(&one.consumer, &next.consumer)
         });
         let commands = runs.flat_map(|run| run.chunks(BATCH_MAX)).map(|batch| {

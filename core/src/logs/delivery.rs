@@ -183,10 +183,8 @@ impl<T> LogDelivery<T> {
     pub fn extend(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         let state = self.state.clone();
         async move {
-            let (sent, extend) = (
-                state.consumer.workers.runtime.now(),
-                LogControl::Extend(state.claimed),
-            );
+            let sent = state.consumer.workers.runtime.now();
+            let extend = LogControl::Extend(state.claimed);
             let timeout = Duration::from_micros(state.execute(extend).await?);
             state.held().extended(sent, timeout);
             Ok(())

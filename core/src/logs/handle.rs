@@ -68,7 +68,9 @@ impl<T: 'static> Replicated for Log<T> {
         is_online: bool,
     ) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move {
-            let (network, config, retention) = (builder.network, builder.config, builder.options);
+            let network = builder.network;
+            let config = builder.config;
+            let retention = builder.options;
             let group = config.group(network.groups(), LOG_KIND, builder.id)?;
             let joined = join(network.groups(), group, &config, retention).await?;
             if is_online {
@@ -83,7 +85,8 @@ impl<T: 'static> Replicated for Log<T> {
         builder: CollectionBuilder<'_, Self>,
     ) -> BoxFuture<'_, Result<Log<T, Gateway>, Error>> {
         Box::pin(async move {
-            let (network, config) = (builder.network, builder.config);
+            let network = builder.network;
+            let config = builder.config;
             let group = config.group(network.groups(), LOG_KIND, builder.id)?;
             let gateway = group.connect().await?;
             let member = LogAccess::client(network, &gateway, config.version);

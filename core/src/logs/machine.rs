@@ -61,7 +61,8 @@ pub(super) struct LogCommand {
 
 impl From<LogOperation> for LogCommand {
     fn from(operation: LogOperation) -> Self {
-        let (message, key) = (None, None);
+        let message = None;
+        let key = None;
         Self {
             operation,
             message,
@@ -157,7 +158,8 @@ impl LogMachine {
         message: &[u8],
         context: ApplyContext,
     ) -> LogOutput {
-        let (config, mut state) = (&self.config, self.shared.state());
+        let config = &self.config;
+        let mut state = self.shared.state();
         match operation {
             LogOperation::Append {
                 required_version,

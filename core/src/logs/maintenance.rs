@@ -28,10 +28,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the member has stopped.
 pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSender) {
-    let (runtime, commands) = (groups.tasks().runtime(), &commands);
-    let (mut timer, mut expiry) = (Timer::new(runtime.clone()), SessionExpiry::default());
-    let (mut expiring, mut copying): (Option<BoxFuture<'_, ()>>, Option<BoxFuture<'_, ()>>) =
-        (None, None);
+    let runtime = groups.tasks().runtime();
+    let commands = &commands;
+    let mut timer = Timer::new(runtime.clone());
+    let mut expiry = SessionExpiry::default();
+    let mut expiring: Option<BoxFuture<'_, ()>> = None;
+    let mut copying: Option<BoxFuture<'_, ()>> = None;
     let mut warn_at = runtime.now();
     let mut changed = log.shared.changed.subscribe();
     let role = |status: &GroupStatus| (status.is_online, status.is_leader());
@@ -101,7 +103,8 @@ async fn copy_dead_letters(member: (&Groups, &ExportedLog, &CommandSender), is_l
         state.uncopied().map(|(name, it)| (name.to_owned(), it))
     };
     while let Some((consumer_group, chore)) = next() {
-        let (tasks, name) = (groups.tasks(), &commands.name);
+        let tasks = groups.tasks();
+        let name = &commands.name;
         warn_limited!(tasks, log = %name, ?consumer_group, "messages became dead letters");
         if let Err(error) = run_chore(member, &consumer_group, chore).await {
             warn_limited!(tasks, log = %name, %error, "failed to copy a dead letter; retrying");
@@ -116,7 +119,8 @@ pub(super) async fn run_chore(
     name: &str,
     chore: LogChore,
 ) -> Result<(), LogError> {
-    let (mut fetcher, mut len) = (MessageFetcher::default(), 0);
+    let mut fetcher = MessageFetcher::default();
+    let mut len = 0;
     let generation = commands.status.borrow().generation;
     let mut lost = None;
     let control = match chore {
@@ -143,7 +147,8 @@ pub(super) async fn run_chore(
             LogControl::Admit(offsets.start, keys)
         }
         LogChore::Store(offsets) => {
-            let (mut copies, mut failure) = (Vec::new(), None);
+            let mut copies = Vec::new();
+            let mut failure = None;
             for offset in offsets {
                 match fetcher.fetch(groups, log, offset).await {
                     Ok(stored) if len > 0 && len + stored.event.len() > CHORE_BYTES => break,

@@ -222,7 +222,8 @@ impl LogAccess {
 
     /// Reports that a worker waits because of `error`.
     pub(super) fn warn(&self, error: &LogError) {
-        let (tasks, log) = (self.access.groups.tasks(), &self.access.commands.name);
+        let tasks = self.access.groups.tasks();
+        let log = &self.access.commands.name;
         warn_limited!(tasks, %log, %error, "worker cannot use its log; retrying");
     }
 

@@ -308,7 +308,8 @@ struct OutputWorker {
 
 impl OutputWorker {
     fn spawn(mut self) {
-        let (tasks, close) = (self.feed.tasks().clone(), self.feed.close.clone());
+        let tasks = self.feed.tasks().clone();
+        let close = self.feed.close.clone();
         tasks.spawn("consumer of outputs", async move {
             self.feed.failure = crate::select! {
                 () = close.cancelled() => self.feed.stopped(),
@@ -356,7 +357,8 @@ impl OutputWorker {
             FollowStep::Events(batch) => (batch.position(), to_segment(&batch)),
             FollowStep::Filtered(events) => return self.push_filtered(peer, events).await,
             FollowStep::Missed(messages, position) => {
-                let (tasks, group) = (self.feed.tasks(), &self.name);
+                let tasks = self.feed.tasks();
+                let group = &self.name;
                 warn_limited!(tasks, %group, messages, "consumer missed removed or damaged messages");
                 self.feed.miss(peer, messages);
                 (position, Segment::empty(position.next))
@@ -388,7 +390,9 @@ impl OutputWorker {
             self.feed
                 .emit(ConsumerEvent::Unsubscribed { peer, reason: None });
         }
-        let (tasks, group, member) = (self.feed.tasks(), &self.name, peer.short());
+        let tasks = self.feed.tasks();
+        let group = &self.name;
+        let member = peer.short();
         tracing::debug!(%group, %member, ?end, "subscription to outputs ended");
         if matches!(end, FollowEnd::Refused(refusal) if refusal.is_unauthorized()) {
             warn_limited!(tasks, %group, %member, "consumer or member lacks a valid ticket");

@@ -102,7 +102,8 @@ impl LogService {
         query: LogQuery,
         read: &mut ReadContext<'_>,
     ) -> Result<(), ServiceError> {
-        let (log, state) = (&self.log, || self.log.shared.state());
+        let log = &self.log;
+        let state = || self.log.shared.state();
         match query {
             LogQuery::Offsets => {
                 let status = log.store.status();
@@ -175,7 +176,8 @@ impl LogService {
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
         loop {
-            let (seen, end) = (read.queue.status.borrow().applied, self.log.end());
+            let seen = read.queue.status.borrow().applied;
+            let end = self.log.end();
             let running = admissions.borrow_and_update().clone();
             let mut result = Vec::new();
             for ((name, queue), batch) in queues {
@@ -209,7 +211,9 @@ impl LogService {
     /// Provides the keys of a backlog in the background.
     fn admit(&self, groups: &Groups, name: Arc<str>, chore: LogChore) {
         let commands = self.commands.clone();
-        let (node, log, admissions) = (groups.clone(), self.log.clone(), self.admissions.clone());
+        let node = groups.clone();
+        let log = self.log.clone();
+        let admissions = self.admissions.clone();
         admissions.send_modify(|all| all.extend([name.clone()]));
         groups.tasks().spawn("admit a backlog", async move {
             if let Err(error) = run_chore((&node, &log, &commands), &name, chore).await {

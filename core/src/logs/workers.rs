@@ -95,10 +95,12 @@ impl ConsumerGuard {
     /// Adds a consumer, and starts the task if it is the first one.
     pub(super) fn new(log: LogAccess, name: Arc<str>, queue: Queue) -> Self {
         let mut slot = log.workers.lock().ignore_poison();
-        let (runtime, is_first) = (log.sessions.tasks.runtime(), slot.is_none());
+        let runtime = log.sessions.tasks.runtime();
+        let is_first = slot.is_none();
         let random = || u64::from_le_bytes(runtime.seed("worker sessions").as_chunks().0[0]);
         let workers = slot.get_or_insert_with(|| {
-            let (config, local) = ((*log.config).clone(), log.access.groups.local_id());
+            let config = (*log.config).clone();
+            let local = log.access.groups.local_id();
             Arc::new(NodeWorkers {
                 runtime: runtime.clone(),
                 state: Mutex::new(WorkersState {
@@ -110,7 +112,8 @@ impl ConsumerGuard {
                 session: watch::Sender::new(()),
             })
         });
-        let (workers, woken) = (workers.clone(), Arc::new(Notify::new()));
+        let workers = workers.clone();
+        let woken = Arc::new(Notify::new());
         let id = workers.update(|state, _| {
             let id = state.client.add(name.clone(), queue);
             state.wakers.insert(id, woken.clone());
@@ -161,11 +164,13 @@ impl WorkersDriver {
     async fn run(mut self) {
         let sessions = self.log.sessions.clone();
         let mut timer = Timer::new(self.workers.runtime.clone());
-        let (mut is_draining, mut is_closed) = (false, false);
+        let mut is_draining = false;
+        let mut is_closed = false;
         let progress = |it: &GroupStatus| (it.generation, it.stopped.is_some());
         loop {
             let status = self.log.access.commands.status.get();
-            let (seen, stopped) = (progress(&status), status.stopped.clone());
+            let seen = progress(&status);
+            let stopped = status.stopped.clone();
             let now = self.workers.runtime.now();
             if !is_draining && sessions.draining.is_cancelled() {
                 self.workers
@@ -211,7 +216,8 @@ impl WorkersDriver {
     fn turn(&mut self, status: &GroupStatus) -> Option<Instant> {
         let mut workers = self.workers.lock();
         workers.set_generation(status.generation);
-        let (log, now) = (&self.log, self.workers.now());
+        let log = &self.log;
+        let now = self.workers.now();
         if let Some(command) = workers.client.poll_command(now) {
             self.command = Some(Box::pin(work(log.clone(), command)));
         }
@@ -220,7 +226,8 @@ impl WorkersDriver {
         let watched = watched.filter(|(_, queues)| !queues.is_empty());
         if watched != self.watched {
             self.available = watched.clone().map(|(claimant, queues)| {
-                let (log, query) = (log.clone(), LogQuery::Available(claimant, queues));
+                let log = log.clone();
+                let query = LogQuery::Available(claimant, queues);
                 Box::pin(async move { log.persist(|| log.query(ReadMode::Wait, &query)).await })
                     as _
             });

@@ -210,7 +210,8 @@ impl MetricsSnapshot {
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         let line = |group: &GroupMetrics| {
-            let (name, reason) = (&group.name, group.unavailable.as_ref()?);
+            let name = &group.name;
+            let reason = group.unavailable.as_ref()?;
             Some(format!("group {name}: {reason}; {}", reason.remedy()))
         };
         let blocking = self.groups.iter().filter(|it| it.blocks_readiness);

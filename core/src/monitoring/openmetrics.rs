@@ -102,7 +102,8 @@ impl Collector for SnapshotCollector {
         let mut metrics = MetricsWriter(&mut encoder);
         // Expose the network's id instead of its name. If the network has no secret, any host that
         // learns the name can join.
-        let (network, peer) = (network.short(), peer.to_string());
+        let network = network.short();
+        let peer = peer.to_string();
         let version = env!("CARGO_PKG_VERSION");
         let labels = [
             ("network", &*network),
@@ -489,7 +490,8 @@ impl MetricsWriter<'_, '_> {
             let buckets: Vec<(f64, u64)> = buckets
                 .map(|(end, count)| (end.map_or(f64::INFINITY, |end| end.as_secs_f64()), count))
                 .collect();
-            let (sum, count) = (durations.sum.as_secs_f64(), durations.count());
+            let sum = durations.sum.as_secs_f64();
+            let count = durations.count();
             metric.encode_histogram::<Labels<'static, 0>>(sum, count, &buckets, None)
         };
         let unit = Some(&Unit::Seconds);

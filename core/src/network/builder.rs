@@ -533,7 +533,8 @@ impl NetworkBuilder {
     /// ```
     pub async fn build_on(mut self, runtime: Arc<dyn Backend>) -> Result<Network, Error> {
         self = self.apply_config();
-        let (prometheus_addr, is_for_test) = (self.prometheus_addr, self.is_for_test);
+        let prometheus_addr = self.prometheus_addr;
+        let is_for_test = self.is_for_test;
         if is_for_test {
             self.network = NetworkId::from_bytes(runtime.seed("test network"));
         }

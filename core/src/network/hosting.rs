@@ -225,10 +225,13 @@ struct GroupHost {
 impl GroupHost {
     async fn run(mut self, discovery: Discovery, startup: Arc<()>) {
         let runtime = self.groups.tasks().runtime().clone();
-        let (mut watch, mut timer) = (discovery.catalog_watch(), Timer::new(runtime.clone()));
+        let mut watch = discovery.catalog_watch();
+        let mut timer = Timer::new(runtime.clone());
         let mut ended = self.groups.watch_ended_members();
-        let (mut requests, mut startup) = (FutureSet::default(), Some(startup));
-        let (mut uncertainty, mut deadline) = ((false, false), runtime.now());
+        let mut requests = FutureSet::default();
+        let mut startup = Some(startup);
+        let mut uncertainty = (false, false);
+        let mut deadline = runtime.now();
         loop {
             startup.get_or_insert_with(|| self.groups.delay_startup());
             let catalog = watch.current();
@@ -337,7 +340,8 @@ impl GroupHost {
         }
         for (peer, wanted) in wanted {
             self.asked.insert(peer);
-            let (groups, connections) = (self.groups.clone(), self.connections.clone());
+            let groups = self.groups.clone();
+            let connections = self.connections.clone();
             requests.push(Box::pin(async move {
                 let runtime = groups.tasks().runtime();
                 let retry_at = runtime.now() + REQUEST_TIMEOUT;
@@ -370,7 +374,8 @@ impl GroupHost {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::Stopped => {}
                 Err(error) => {
-                    let (tasks, group) = (self.groups.tasks(), name);
+                    let tasks = self.groups.tasks();
+                    let group = name;
                     warn_limited!(tasks, %group, %error, "failed to host a group; retrying");
                     has_succeeded = false;
                 }
@@ -380,7 +385,9 @@ impl GroupHost {
     }
 
     async fn join(&self, name: &str) -> Result<(), Error> {
-        let (id, group, config) = (StoreId::from(name), self.builder(name)?, &self.config);
+        let id = StoreId::from(name);
+        let group = self.builder(name)?;
+        let config = &self.config;
         match self.contents {
             HostedType::Collection(collection) => collection.host((id, group), config).await,
             HostedType::Log(retention) => {

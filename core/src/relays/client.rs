@@ -85,7 +85,8 @@ impl MachineHost for RelayWorker {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Connect { link, relay } => {
-                let (client, events) = (self.client.clone(), self.events.clone());
+                let client = self.client.clone();
+                let events = self.events.clone();
                 let tasks = client.tasks.child();
                 tasks.spawn("stay within reach", async move {
                     client.register(link, relay, &events).await;
@@ -159,7 +160,8 @@ impl Relays {
             return self.announce(&reachable);
         }
         let (events, queue) = mpsc::channel(EVENTS_MAX);
-        let (mut catalog, sender) = (self.discovery.catalog_watch(), events.clone());
+        let mut catalog = self.discovery.catalog_watch();
+        let sender = events.clone();
         self.tasks.spawn("watch for relays", async move {
             let mut current = Ok(catalog.current());
             while let Ok(changed) = current

@@ -350,7 +350,8 @@ mod tests {
                 self.now += RTT * CREDIT_INTERVAL as u32 / per_rtt as u32;
                 let before = self.window.granted().limit();
                 assert!(self.window.consume(CREDIT_INTERVAL));
-                let (min, smoothed) = (RTT, self.smoothed);
+                let min = RTT;
+                let smoothed = self.smoothed;
                 let credit = self.window.grant(self.now, RoundTrip { min, smoothed });
                 assert!(credit.limit() >= before + CREDIT_INTERVAL / 2);
             }
@@ -382,7 +383,8 @@ mod tests {
     #[test]
     fn windows_stay_within_the_budgets_of_the_connection_and_the_node() {
         let node = WindowBudget::new(20 * MIB, 8 * MIB);
-        let (first, second) = (node.for_connection(), node.for_connection());
+        let first = node.for_connection();
+        let second = node.for_connection();
         let mut readers = [&first, &first, &first, &second, &second].map(Reader::new);
         let windows = readers.each_mut().map(|it| it.read(32 * MIB, 8 * MIB));
         assert_eq!(windows, [8 * MIB, 8 * MIB, MIB, 4 * MIB, MIB]);
@@ -395,7 +397,8 @@ mod tests {
     fn the_sender_uses_only_the_window_that_it_can_reserve() {
         let budget = WindowBudget::new(4 * MIB, 8 * MIB);
         let mut sender = SendWindow::new(budget.clone());
-        let (read, window) = (8 * MIB, 8 * MIB);
+        let read = 8 * MIB;
+        let window = 8 * MIB;
         sender.apply(Credit { read, window }, read);
         assert_eq!((sender.limit(), budget.used()), (12 * MIB, 4 * MIB));
     }

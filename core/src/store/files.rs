@@ -82,7 +82,8 @@ pub(super) fn read_salvaging(file: &dyn DiskFile, start: u64, into: &mut [u8]) -
         result => return result,
     }
     let probes = [0, file.len()?.saturating_sub(1)];
-    let (mut position, mut rest) = (start, into);
+    let mut position = start;
+    let mut rest = into;
     while !rest.is_empty() {
         let len = rest.len().min((PAGE_LEN - position % PAGE_LEN) as usize);
         let (page, later) = rest.split_at_mut(len);
@@ -99,7 +100,8 @@ pub(super) fn read_salvaging(file: &dyn DiskFile, start: u64, into: &mut [u8]) -
             }
             page.fill(0);
         }
-        (position, rest) = (position + len as u64, later);
+        position = position + len as u64;
+        rest = later;
     }
     Ok(())
 }

@@ -94,7 +94,8 @@ struct MockStorage {
 impl MockStorage {
     fn record(&mut self, call: String) -> Result<(), StorageError> {
         let is = |at: Option<&str>| at == Some(call.as_str());
-        let (fails, panics) = (is(self.fails_at), is(self.panics_at));
+        let fails = is(self.fails_at);
+        let panics = is(self.panics_at);
         self.log.lock().unwrap().push(call);
         assert!(!panics, "as scripted");
         match self.fails_at.take_if(|_| fails) {
@@ -264,11 +265,9 @@ impl Fixture {
 #[test]
 fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
     let fixture = Fixture::new();
-    let (a, b, _c) = (
-        fixture.opened("a"),
-        fixture.opened("b"),
-        fixture.opened("c"),
-    );
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
+    let _c = fixture.opened("c");
     assert_eq!(fixture.log(), ["load a", "load b", "load c"]);
     a.write(WriteId(1), write(11));
     // The store was idle, so the first write started a round on its own.
@@ -297,7 +296,8 @@ fn one_sync_covers_all_groups_and_acknowledges_their_last_writes() {
 #[test]
 fn a_queued_snapshot_does_not_delay_other_groups() {
     let fixture = Fixture::new();
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     fixture.log();
     for number in 1..=4 {
         let mut write = write(number);
@@ -353,7 +353,8 @@ fn writes_of_a_dropped_handle_precede_later_requests() {
 #[test]
 fn deletion_is_durable_and_follows_earlier_writes() {
     let fixture = Fixture::new();
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     a.write(WriteId(1), write(11));
     b.write(WriteId(1), write(21));
     fixture.log();
@@ -373,7 +374,8 @@ fn deletion_is_durable_and_follows_earlier_writes() {
 #[test]
 fn a_failed_sync_is_repeated_before_its_writes_are_acknowledged() {
     let fixture = Fixture::with(Some("sync"), None);
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     fixture.log();
     a.write(WriteId(1), write(11));
     b.write(WriteId(1), write(21));
@@ -386,7 +388,8 @@ fn a_failed_sync_is_repeated_before_its_writes_are_acknowledged() {
 #[test]
 fn a_failure_during_a_shutdown_is_reported_to_every_group() {
     let fixture = Fixture::with(Some("sync"), None);
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     fixture.log();
     fixture.store.stop_retrying();
     a.write(WriteId(1), write(11));
@@ -404,7 +407,8 @@ fn a_failure_during_a_shutdown_is_reported_to_every_group() {
 #[test]
 fn a_rejected_write_discards_only_the_later_writes_of_its_group() {
     let fixture = Fixture::with(Some("write 12 of a"), None);
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     for number in 1..=3 {
         a.write(WriteId(number), write(10 + number));
     }
@@ -452,7 +456,8 @@ fn storage_panic_fails_the_store() {
 #[test]
 fn close_makes_queued_writes_durable() {
     let fixture = Fixture::new();
-    let (a, b) = (fixture.opened("a"), fixture.opened("b"));
+    let a = fixture.opened("a");
+    let b = fixture.opened("b");
     fixture.log();
     a.write(WriteId(1), write(11));
     let closing = fixture.store.close();

@@ -23,13 +23,15 @@ impl Store {
 
     /// Measures stalls, and logs the start and the end of each. Runs until it is cancelled.
     pub(crate) async fn report_stalls(self, tasks: Tasks) {
-        let (runtime, queue) = (tasks.runtime(), &self.write_queue.0);
+        let runtime = tasks.runtime();
+        let queue = &self.write_queue.0;
         let mut is_logged = false;
         loop {
             if queue.busy_since().is_none() {
                 queue.round_started().await;
             }
-            let (round, next) = (queue.busy_since(), runtime.now() + CHECK_INTERVAL);
+            let round = queue.busy_since();
+            let next = runtime.now() + CHECK_INTERVAL;
             runtime.sleep_until(next, "disk watchdog").await;
             {
                 // Count the checks instead of the time, which also passes in a paused process.

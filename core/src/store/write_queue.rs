@@ -178,10 +178,8 @@ impl WriteQueue {
 
     pub(super) fn set_limits(&self, limits: DiskLimits) {
         let was_full = self.limits.borrow().level != DiskLevel::Normal;
-        let (free, required) = (
-            limits.free,
-            limits.reserve.saturating_add(limits.free - limits.spare),
-        );
+        let free = limits.free;
+        let required = limits.reserve.saturating_add(limits.free - limits.spare);
         match (was_full, limits.level != DiskLevel::Normal) {
             (false, true) => {
                 warn_limited!(self.tasks, free, required, "disk full; rejecting new data");
@@ -242,7 +240,8 @@ impl WriteQueue {
     }
 
     fn retry(self: &Arc<Self>, mut round: Round) {
-        let (runtime, guard) = (self.runtime.clone(), CompletionGuard::new(self));
+        let runtime = self.runtime.clone();
+        let guard = CompletionGuard::new(self);
         let due = runtime.now() + RETRY_DELAYS.nth(round.retries);
         round.retries = round.retries.saturating_add(1);
         self.tasks.spawn_until_done("repeat a write", async move {
@@ -338,7 +337,8 @@ impl WriteQueueState {
             StorageState::Lost => false,
             StorageState::Busy | StorageState::Closing | StorageState::Closed => return None,
         };
-        let (mut jobs, mut skipped) = (Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut skipped = Vec::new();
         let mut staged = BTreeMap::<GroupId, usize>::new();
         let mut len = 0;
         while jobs.len() < ROUND_MAX && len < len_max {
@@ -496,7 +496,8 @@ impl WriteQueueState {
     /// dropped, which closes their reply channels.
     fn closed(&mut self) {
         self.storage = StorageState::Closed;
-        let (queue, closer) = (std::mem::take(&mut self.queue), self.closer.take());
+        let queue = std::mem::take(&mut self.queue);
+        let closer = self.closer.take();
         let running = self.running.take();
         self.replies.push(Box::new(move || {
             drop((running, queue));

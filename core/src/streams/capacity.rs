@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn the_default_capacity_admits_more_small_messages() {
-        let (usual, ten) = (Capacity::default(), Capacity::from(10));
+        let usual = Capacity::default();
+        let ten = Capacity::from(10);
         let full = [(1_024, 1 << 20), (1, BYTES_MAX), (100_000, 1 << 20)];
         let free = [(1_023, 1 << 21), (100_000, (1 << 20) - 1)];
         assert!(full.iter().all(|(n, bytes)| usual.is_reached(*n, *bytes)));

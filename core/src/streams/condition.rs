@@ -344,7 +344,8 @@ mod tests {
     fn online_and_unsubscribed_follow_the_subscription_table() {
         let state = watch::Sender::new(subscriptions(&[]));
         let when = StreamConditions::new(state.clone());
-        let (mut online, mut offline) = (when.online(), when.offline());
+        let mut online = when.online();
+        let mut offline = when.offline();
         let mut unsubscribed = when.unsubscribed();
         assert!(!is_ready(&mut online) && is_ready(&mut offline) && is_ready(&mut unsubscribed));
         let mut with_one = subscriptions(&[&[]]);

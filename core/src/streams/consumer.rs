@@ -171,7 +171,8 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub async fn recv_many(&mut self, messages: &mut Vec<D>, limit: usize) -> usize {
-        let (mut received, limit) = (0, limit.min(RECV_BATCH_MAX));
+        let mut received = 0;
+        let limit = limit.min(RECV_BATCH_MAX);
         poll_fn(|cx| {
             while received < limit {
                 match self.poll_recv(cx, received == 0) {
@@ -443,7 +444,8 @@ impl<D> From<ConsumerParts> for Consumer<D> {
             skips_undecodable,
             handle,
         } = parts;
-        let (current, message) = (None, PhantomData);
+        let current = None;
+        let message = PhantomData;
         Self {
             stream,
             inbox,

@@ -87,7 +87,8 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         watch(start.close, catalog, events.clone()),
     );
     if let Some(gate) = &start.gate {
-        let (mut decisions, events) = (gate.decisions(), events.clone());
+        let mut decisions = gate.decisions();
+        let events = events.clone();
         tasks.spawn("watch tickets of producers", async move {
             while decisions.changed().await.is_ok() {
                 let decided = decisions.borrow().clone();
@@ -98,7 +99,8 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         });
     }
     if start.has_producer_limit {
-        let (mut suspects, events) = (connections.liveness().subscribe(), events.clone());
+        let mut suspects = connections.liveness().subscribe();
+        let events = events.clone();
         tasks.spawn("watch suspected producers", async move {
             loop {
                 let current = BTreeSet::clone(&suspects.borrow_and_update());
@@ -142,7 +144,8 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         follow_ups: VecDeque::new(),
         closed: false,
     };
-    let (driver, machine) = (tasks.clone(), start.machine);
+    let driver = tasks.clone();
+    let machine = start.machine;
     tasks.spawn("consumer", async move {
         drive(&driver, machine, worker, queue).await;
     });
@@ -325,7 +328,9 @@ impl MachineHost for ConsumerWorker {
                         self.counters(*peer).miss(*messages);
                     }
                     machine::Event::Refused { peer, refusal } if !is_closing(refusal) => {
-                        let (stream, peer, reason) = (stream.label(), peer.short(), refusal);
+                        let stream = stream.label();
+                        let peer = peer.short();
+                        let reason = refusal;
                         warn_limited!(self.tasks, %stream, %peer, %reason, "subscription refused");
                     }
                     machine::Event::HistoryLost { peer } => tracing::info!(
@@ -349,7 +354,8 @@ impl MachineHost for ConsumerWorker {
     fn end_turn(&mut self, machine: &ConsumerMachine) -> ControlFlow<()> {
         if std::mem::take(&mut self.table_changed) || !self.changed.is_empty() {
             self.publish(machine);
-            let (watched, liveness) = (machine.watched(), self.connections.liveness());
+            let watched = machine.watched();
+            let liveness = self.connections.liveness();
             self.watches.retain(|peer, _| watched.contains(peer));
             for peer in watched {
                 self.watches
@@ -381,7 +387,9 @@ impl ConsumerWorker {
 
     /// Returns the catalog update for the peers in `touched`.
     fn catalog_changed(&mut self, touched: BTreeSet<PeerId>) -> Input {
-        let (mut listed, mut unlisted, mut far) = (Vec::new(), Vec::new(), Vec::new());
+        let mut listed = Vec::new();
+        let mut unlisted = Vec::new();
+        let mut far = Vec::new();
         for peer in touched {
             match self.candidate(&peer) {
                 Some(candidate) => {

@@ -195,7 +195,8 @@ impl Folding {
                 () = retire.cancelled() => {},
                 () = pause => {},
             }
-            let (folding, of) = (self.clone(), fanout.clone());
+            let folding = self.clone();
+            let of = fanout.clone();
             let folded = run_blocking(&*runtime, "fold messages", move || folding.advance(&of));
             if folded.await != Some(true) {
                 // The application's fold has failed, which has already been reported. The stream

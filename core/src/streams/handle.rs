@@ -219,7 +219,8 @@ impl Streams {
         tickets: Option<EntryVersion>,
         timed_out: &mut Option<Option<EntryVersion>>,
     ) {
-        let (peer, channel) = (request.peer, request.channel.clone());
+        let peer = request.peer;
+        let channel = request.channel.clone();
         let Some(produced) = self.produced(&request.subscribe.stream) else {
             return channel.refuse(SubscriptionRefusal::UnknownStream);
         };

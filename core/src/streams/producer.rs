@@ -195,7 +195,8 @@ impl<D: Datum> Producer<D> {
     /// ```
     pub async fn send_many(&self, messages: impl IntoIterator<Item = D>) -> Result<(), Error> {
         // A handle stores one waker, so each call uses its own clone.
-        let (mut messages, waiter) = (messages.into_iter(), self.clone());
+        let mut messages = messages.into_iter();
+        let waiter = self.clone();
         loop {
             let batch: Vec<D> = messages.by_ref().take(SEND_BATCH_LEN).collect();
             if batch.is_empty() {

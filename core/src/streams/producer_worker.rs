@@ -85,7 +85,8 @@ pub(super) fn start(
         ),
     );
     if let Some(gate) = &gate {
-        let (mut decisions, events) = (gate.decisions(), events.clone());
+        let mut decisions = gate.decisions();
+        let events = events.clone();
         tasks.spawn("watch tickets of consumers", async move {
             while decisions.changed().await.is_ok() {
                 if events.send(Event::TicketsChanged).await.is_err() {
@@ -353,7 +354,9 @@ impl MachineHost for ProducerWorker {
                 if let machine::Event::Refused { peer, refusal } = &event
                     && !is_closing(refusal)
                 {
-                    let (stream, peer, reason) = (self.core.stream.label(), peer.short(), refusal);
+                    let stream = self.core.stream.label();
+                    let peer = peer.short();
+                    let reason = refusal;
                     warn_limited!(self.tasks, %stream, %peer, %reason, "refused a consumer");
                 }
                 tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");

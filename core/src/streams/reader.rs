@@ -174,7 +174,8 @@ impl SubscriptionReader {
         };
         let segment = segment.map_err(|error| violation(guard, &error))?;
         let count = segment.left();
-        let (sent, now) = (segment.at(), self.tasks.runtime().wall());
+        let sent = segment.at();
+        let now = self.tasks.runtime().wall();
         let missing = progress
             .advance_over(&segment)
             .map_err(|error| violation(guard, &error))?;
@@ -263,7 +264,8 @@ impl SubscriptionReader {
         let mut delivery = Some(Delivery { segment, from });
         let attempt = self.subscription.attempt;
         loop {
-            let (runtime, mut timer) = (self.tasks.runtime(), None);
+            let runtime = self.tasks.runtime();
+            let mut timer = None;
             let is_pushed = poll_fn(|cx| {
                 let pushed = (self.inbox).poll_push(cx, attempt, &mut delivery, || runtime.now());
                 if pushed.is_ready() {

@@ -151,7 +151,8 @@ impl SharedSender {
         first: Request,
         requests: &mut LinkReceiver<Subscriptions>,
     ) -> Result<(), LinkError> {
-        let (mut next, mut timed_out) = (Some(first), None);
+        let mut next = Some(first);
+        let mut timed_out = None;
         while let Some(request) = next {
             self.update(request.channel(), |it| it.handle(&request))
                 .map_err(|error| requests.violation(LinkError::Violation(error.to_string())))?;

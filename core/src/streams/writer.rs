@@ -79,7 +79,8 @@ pub(super) async fn wait(
 
 /// Writes to a consumer until either side ends the subscription.
 pub(super) async fn serve(subscription: AcceptedSubscription) {
-    let (id, channel) = (subscription.id, &subscription.control.channel);
+    let id = subscription.id;
+    let channel = &subscription.control.channel;
     // Sending an event fails only if the producer has ended.
     let ended = async {
         channel.leaving().await;
@@ -111,7 +112,8 @@ async fn write(subscription: &AcceptedSubscription, channel: &SendChannel) -> Cl
     let mut accepted = subscription.start;
     let mut snapshot = None;
     if let Some(folding) = &subscription.folding {
-        let (folding, fanout) = (folding.clone(), core.fanout.clone());
+        let folding = folding.clone();
+        let fanout = core.fanout.clone();
         let Some(taken) = folding.begin(fanout, &*core.runtime, subscription.id).await else {
             channel.reply(Reply::Refused(SubscriptionRefusal::NoState));
             return CloseCode::STREAM_ENDED;
@@ -150,7 +152,8 @@ struct SubscriptionSender<'a> {
 impl SubscriptionSender<'_> {
     /// Sends a state in chunks, so that framing needs little additional memory.
     async fn state(&mut self, snapshot: FoldSnapshot) {
-        let (mut state, next) = (snapshot.state.clone(), snapshot.next);
+        let mut state = snapshot.state.clone();
+        let next = snapshot.next;
         let mut is_last = false;
         while !is_last {
             let chunk = state.split_to(state.len().min(BATCH_LEN));
@@ -200,7 +203,8 @@ impl SubscriptionSender<'_> {
 
     /// Writes `chunks`, which total `len` bytes, and then waits for the egress limit.
     async fn chunks(&mut self, chunks: &mut Vec<Bytes>, len: usize) {
-        let (control, runtime) = (&self.subscription.control, &self.subscription.core.runtime);
+        let control = &self.subscription.control;
+        let runtime = &self.subscription.core.runtime;
         control.channel.write(chunks).await;
         if let Some(egress) = &mut self.egress {
             egress.spend(TimeSource::now(&**runtime), len);

@@ -174,7 +174,8 @@ impl Interval {
     /// ```
     pub async fn tick(&mut self) -> Instant {
         self.clock.sleep_until(self.next).await;
-        let (due, now) = (self.next, self.clock.now());
+        let due = self.next;
+        let now = self.clock.now();
         // The remainder is at most `now`, so it fits in 64 bits.
         let late = ((now - due).as_nanos() % self.period.as_nanos()) as u64;
         self.next = now - Duration::from_nanos(late) + self.period;

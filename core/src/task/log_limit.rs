@@ -38,7 +38,8 @@ impl LogLimit {
     /// be suppressed too.
     pub(crate) fn admit(&mut self, now: Instant) -> Option<u64> {
         if now >= self.window_end {
-            (self.window_end, self.logged) = (now + WINDOW, 0);
+            self.window_end = now + WINDOW;
+            self.logged = 0;
         }
         if self.logged == BURST {
             self.suppressed += 1;
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn each_statement_logs_a_burst_per_window_and_counts_the_rest() {
-        let (limits, start) = (LogLimits::default(), Instant::ZERO);
+        let limits = LogLimits::default();
+        let start = Instant::ZERO;
         let flood = (0..100).filter_map(|_| limits.admit(start, ("a.rs", 1)));
         assert_eq!(flood.collect::<Vec<_>>(), [0; 5]);
         assert_eq!(limits.admit(start, ("a.rs", 2)), Some(0));

@@ -46,7 +46,8 @@ impl Validators {
     pub(crate) fn difference(&self, other: &Self) -> Option<(String, String)> {
         let describe = |all: &Self| -> BTreeSet<(String, TypeId, TicketClass)> {
             let all = all.0.iter().map(|(validator, id, name)| {
-                let (class, settings) = (validator.class(), validator.settings());
+                let class = validator.class();
+                let settings = validator.settings();
                 let text = format!("{name} for {} {settings}", class.label());
                 (text.trim_end().to_owned(), *id, class)
             });
@@ -56,7 +57,8 @@ impl Validators {
             true => "none".to_owned(),
             false => Vec::from_iter(all.into_iter().map(|it| it.0)).join(" and "),
         };
-        let (ours, theirs) = (describe(self), describe(other));
+        let ours = describe(self);
+        let theirs = describe(other);
         (ours != theirs).then(|| (join(ours), join(theirs)))
     }
 

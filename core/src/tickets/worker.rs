@@ -91,7 +91,8 @@ pub(crate) fn start(
     tasks.spawn("validate tickets", async move {
         drive(&driver, Machine::new(rng), worker, queue).await;
     });
-    let (mut catalog, changed) = (discovery.catalog_watch(), events.clone());
+    let mut catalog = discovery.catalog_watch();
+    let changed = events.clone();
     let turns = Arc::new(Semaphore::new(1));
     tasks.spawn("watch for tickets", async move {
         while let Ok(turn) = turns.clone().acquire_owned().await
@@ -313,8 +314,10 @@ impl TicketWorker {
             });
             return;
         }
-        let (tasks, connections) = (self.tasks.clone(), self.connections.clone());
-        let (events, fetch_slots) = (self.events.clone(), self.fetch_slots.clone());
+        let tasks = self.tasks.clone();
+        let connections = self.connections.clone();
+        let events = self.events.clone();
+        let fetch_slots = self.fetch_slots.clone();
         self.tasks.spawn("ask for tickets", async move {
             let Ok(_turn) = fetch_slots.acquire_owned().await else {
                 return;

@@ -107,7 +107,8 @@ mod collections {
     fn a_reader_follows_changes() {
         run(REPLICAS, async |network| {
             let builder = || smalti::collections::Map::builder(network, "settings");
-            let (writer, reader) = (builder().writer().await?, builder().reader().await?);
+            let writer = builder().writer().await?;
+            let reader = builder().reader().await?;
             let write = async |it: u64| writer.insert("a".to_owned(), it.to_string()).await;
             let example = async {
                 follow(&reader).await;
@@ -255,8 +256,8 @@ mod streams {
     #[test]
     fn a_consumer_with_a_gap_logger_receives_messages() {
         run(REPLICAS, async |network| {
-            let (producer, mut consumer) =
-                (network.streams().produce(), network.streams().consume());
+            let producer = network.streams().produce();
+            let mut consumer = network.streams().consume();
             log_gaps(&consumer);
             let receive = async {
                 while consumer.recv().await.is_some() {
@@ -418,7 +419,8 @@ mod transform {
                     .with_config(durable())
                     .writer()
             };
-            let (input, output) = (open("input").await?, open("output").await?);
+            let input = open("input").await?;
+            let output = open("output").await?;
             let write = async |number: u64| {
                 let before = output.stats().offsets.end;
                 let _ = input.append(number.to_string()).await;

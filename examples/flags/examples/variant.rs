@@ -52,7 +52,8 @@ impl Maps {
         let name = format!("tenant/{name}");
         let flags = tokio::time::timeout(OPEN_TIMEOUT, self.open(&name)).await??;
         if signs_up {
-            let (on, percent) = (true, 100);
+            let on = true;
+            let percent = 100;
             flags
                 .insert(SIGNED_UP.to_owned(), Flag { on, percent })
                 .await?;

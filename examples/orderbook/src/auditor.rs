@@ -42,7 +42,8 @@ impl Auditor {
         let Some((report, meta)) = self.reports.recv_with_meta().await else {
             return Err(format!("consumer stopped: {:?}", self.reports.stopped()));
         };
-        let (id, offset) = (report.order.id, meta.sequence);
+        let id = report.order.id;
+        let offset = meta.sequence;
         if offset != self.orders.values().sum::<u64>() || id.number != self.orders_of(id.trader) {
             return Err(format!("report {offset} is a duplicate or follows a gap"));
         }

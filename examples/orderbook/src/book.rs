@@ -179,7 +179,8 @@ mod tests {
                         Side::Sell => u64::MAX - it.price,
                     });
                 let Some(best) = best else { break };
-                let (price, quantity) = (best.price, best.quantity.min(order.quantity));
+                let price = best.price;
+                let quantity = best.quantity.min(order.quantity);
                 best.quantity -= quantity;
                 order.quantity -= quantity;
                 fills.push(Fill {
@@ -227,7 +228,8 @@ mod tests {
     proptest! {
         #[test]
         fn fills_and_top_match_the_reference_model(orders in orders()) {
-            let (mut book, mut model) = (Book::default(), Model::default());
+            let mut book = Book::default();
+            let mut model = Model::default();
             for order in orders {
                 prop_assert_eq!(book.submit(&order), model.submit(&order));
                 prop_assert_eq!(book.top().bid, model.best(Side::Buy));

@@ -161,7 +161,8 @@ impl Options {
     }
 
     async fn trade(&self, network: &Network, index: usize) -> Result<()> {
-        let (orders, pace) = (self.orders_of(index), Duration::from_micros(self.pace));
+        let orders = self.orders_of(index);
+        let pace = Duration::from_micros(self.pace);
         Ok(trader::run(network, &orders, pace).await?)
     }
 }
@@ -184,7 +185,8 @@ impl Matcher {
             Ok::<_, Box<dyn Error + Send + Sync>>((network, group))
         });
         let (network, group) = started.await??;
-        let (node, joined) = (network.clone(), group.clone());
+        let node = network.clone();
+        let joined = group.clone();
         runtime.spawn(async move { matcher::run(&node, &joined).await });
         Ok(Self {
             runtime,
@@ -219,7 +221,8 @@ async fn run_all(options: &Options) -> Result<()> {
     let nodes = [start(&options).await?, start(&options).await?];
     // Any node can consume the reports, so the auditor shares the node of a trader.
     let mut auditor = Auditor::new(matcher::reports(&nodes[0])?);
-    let (mut traders, mut expected) = (Vec::new(), 0);
+    let mut traders = Vec::new();
+    let mut expected = 0;
     for (index, network) in nodes.iter().cloned().enumerate() {
         expected += options.orders_of(index).len();
         let options = options.clone();
@@ -227,7 +230,9 @@ async fn run_all(options: &Options) -> Result<()> {
             async move { options.trade(&network, index).await },
         ));
     }
-    let (trading, mut longest_pause, mut fills) = (Instant::now(), Duration::ZERO, 0);
+    let trading = Instant::now();
+    let mut longest_pause = Duration::ZERO;
+    let mut fills = 0;
     for reported in 0..expected {
         if options.kill_leader && reported == expected / 2 {
             let leader_index = matchers.iter().position(|it| it.group.is_leader());

@@ -39,7 +39,8 @@ pub fn random_orders(seed: u64, count: usize) -> Vec<Terms> {
 pub async fn run(network: &Network, orders: &[Terms], pace: Duration) -> Result<(), smalti::Error> {
     let trader = network.local().id();
     let order = |index: usize| {
-        let ((side, quantity, price), number) = (orders[index], index as u64);
+        let (side, quantity, price) = orders[index];
+        let number = index as u64;
         Order {
             id: OrderId { trader, number },
             side,
@@ -49,9 +50,11 @@ pub async fn run(network: &Network, orders: &[Terms], pace: Duration) -> Result<
     };
     let producer = network.streams().produce::<Order>();
     let mut reports = matcher::reports(network)?;
-    let (mut sent, mut reported) = (0, 0);
+    let mut sent = 0;
+    let mut reported = 0;
     let mut retry_at = Instant::now() + RETRY_TIMEOUT;
-    let (mut due, mut next_at) = (0, Instant::now());
+    let mut due = 0;
+    let mut next_at = Instant::now();
     while reported < orders.len() {
         while due < orders.len() && next_at <= Instant::now() {
             due += 1;

@@ -102,7 +102,8 @@ fn the_default_run_prints_the_fills_and_the_top_of_the_book() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_killed() {
     // Five voters tolerate both failures.
-    let (mut matchers, mut peers) = (Vec::new(), Vec::new());
+    let mut matchers = Vec::new();
+    let mut peers = Vec::new();
     while matchers.len() < 5 {
         let matcher = Process::node(&["--role=matcher"], &peers[..peers.len().min(1)]);
         assert_eq!(matcher.line(), "online");
@@ -119,11 +120,13 @@ async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_kill
     let mut auditor = Auditor::new(matcher::reports(&network).unwrap());
     let mut fills = Vec::new();
     let trader = |seed: u8| {
-        let (orders, seed) = (format!("--orders={ORDERS}"), format!("--seed={seed}"));
+        let orders = format!("--orders={ORDERS}");
+        let seed = format!("--seed={seed}");
         Process::node(&["--role=trader", &orders, &seed], &peers)
     };
 
-    let (killed, first) = (trader(1), trader(2));
+    let killed = trader(1);
+    let first = trader(2);
     audit(&mut auditor, &killed, 100, &mut fills).await;
     drop(killed);
     let terms = matchers.iter().map(Process::last_term_as_leader);

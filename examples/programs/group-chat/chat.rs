@@ -84,7 +84,8 @@ impl Chat {
     /// Waits until a message arrives or a user joins or leaves. The future observes all changes
     /// after this call, even before it is first polled.
     pub(crate) fn changed(&self) -> impl Future<Output = Result<(), Stopped>> + use<> {
-        let (messages, users) = (self.messages.when().updated(), self.users.when().updated());
+        let messages = self.messages.when().updated();
+        let users = self.users.when().updated();
         async {
             smalti::select! {
                 updated = messages => updated,

@@ -47,7 +47,9 @@ impl Screen {
         loop {
             // Subscribe before drawing, so that no change is missed.
             let changed = chat.changed();
-            let (room, input, notice) = (&self.room, &self.input, &self.notice);
+            let room = &self.room;
+            let input = &self.input;
+            let notice = &self.notice;
             self.terminal
                 .draw(|frame| draw(frame, chat, room, input, notice.as_deref()))?;
             let event = smalti::select! {

@@ -122,7 +122,8 @@ mod dht {
             let command = Command::new(example("group-chat")).args([WITHOUT_MDNS, "--dht", &nodes]);
             InTerminal::start(command.args(["--nickname", nickname, "--room", room]))
         };
-        let (mut alice, mut bob) = (join("Alice", "tea"), join("Bob", "tea"));
+        let mut alice = join("Alice", "tea");
+        let mut bob = join("Bob", "tea");
         let mut carol = join("Carol", "coffee");
         alice.sees(&["Bob", "2 here"], &[]);
         alice.type_in("hello from afar\r");

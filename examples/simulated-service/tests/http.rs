@@ -35,7 +35,8 @@ fn cluster(seed: u64, path: &str) -> Simulation {
     let issued = Rc::default();
     let mut simulation = Simulation::new(seed).swarm_faults();
     for node in ["a", "b", "c"] {
-        let (url, issued) = (format!("http://{node}/{path}"), Rc::clone(&issued));
+        let url = format!("http://{node}/{path}");
+        let issued = Rc::clone(&issued);
         let user = move || user(url.clone(), Rc::clone(&issued));
         simulation = simulation.service_with(node, |it| it.with_data_dir("data"), serve);
         simulation = simulation.client(&format!("user-{node}"), user);

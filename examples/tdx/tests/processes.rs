@@ -65,7 +65,8 @@ fn only_a_trusted_domain_receives_secrets() {
         let name = format!("smalti-tdx-{name}-{}", std::process::id());
         std::env::temp_dir().join(name).to_str().unwrap().to_owned()
     };
-    let (machine, other) = (keys("machine"), keys("other"));
+    let machine = keys("machine");
+    let other = keys("other");
     let outside = Process::start(&["--software", &machine]);
     let address = outside.line();
     assert!(outside.line().contains("produces"));

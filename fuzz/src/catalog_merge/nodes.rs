@@ -79,7 +79,8 @@ pub(super) fn synchronise(
     acceptor: &mut CatalogNode,
 ) -> Vec<SyncMessage> {
     let peer = PeerAddr::new(acceptor.id, [([10, 0, 0, 1], 4433).into()]);
-    let (request, command) = (RequestId(0), Command::SyncWith(peer));
+    let request = RequestId(0);
+    let command = Command::SyncWith(peer);
     // The `offline` responder closes every session. Disable it for this input, so that the new
     // session stays open.
     dialer.driver.responder = |_| None;
@@ -100,10 +101,12 @@ pub(super) fn synchronise(
     let nodes = [dialer, acceptor];
     let mut queue: VecDeque<_> = outputs.into_iter().map(|output| (0, output)).collect();
     queue.extend(accepted.into_iter().map(|output| (1, output)));
-    let (mut messages, mut done) = (Vec::new(), None);
+    let mut messages = Vec::new();
+    let mut done = None;
     while let Some((from, output)) = queue.pop_front() {
         assert!(messages.len() < MESSAGES_MAX, "the session does not end");
-        let (to, session) = (1 - from, sessions[1 - from]);
+        let to = 1 - from;
+        let session = sessions[1 - from];
         let input = match output {
             Output::SyncSend {
                 session: of,

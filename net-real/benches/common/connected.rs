@@ -31,7 +31,8 @@ fn bind(name: &str) -> (SecretKey, Arc<QuicEndpoint>) {
 
 impl Connected {
     pub(crate) async fn new() -> Self {
-        let ((_, a), (key, b)) = (bind("a"), bind("b"));
+        let (_, a) = bind("a");
+        let (key, b) = bind("b");
         let accepting = async {
             let quinn = b.quinn().expect("open");
             quinn.accept().await.expect("open").await.expect("dialled")

@@ -24,7 +24,8 @@ pub(crate) fn runtime(threads: usize) -> Runtime {
 
 /// Parses the benchmark's arguments into a mode (default `all`) and a number of rounds.
 pub(crate) fn mode_and_rounds(mut arguments: impl Iterator<Item = String>) -> (String, usize) {
-    let (mut mode, mut rounds) = ("all".to_owned(), 3);
+    let mut mode = "all".to_owned();
+    let mut rounds = 3;
     while let Some(argument) = arguments.next() {
         if argument == "--rounds" {
             let count = arguments.next().and_then(|it| it.parse().ok());

@@ -42,12 +42,14 @@ pub(crate) fn members() -> Vec<Duration> {
                     .expect("a quorum should be available");
             }
         }
-        let (mut before, mut meanwhile) = (Commits::default(), Commits::default());
+        let mut before = Commits::default();
+        let mut meanwhile = Commits::default();
         before.during(leader, tokio::time::sleep(SPAN)).await;
         let mut times = Vec::new();
         for number in NODES..NODES + LATE {
             let catches_up = async {
-                let (committed, start) = (leader.committed(), Instant::now());
+                let committed = leader.committed();
+                let start = Instant::now();
                 let (network, group) = member(Some(&members[0].0), &scratch, number).await;
                 group
                     .when()
@@ -101,7 +103,8 @@ impl Commits {
     /// Executes commands sequentially until `work` completes.
     async fn during<T>(&mut self, leader: &Group<Counter>, work: impl Future<Output = T>) -> T {
         let is_done = Arc::new(AtomicBool::new(false));
-        let (leader, is_over) = (leader.clone(), is_done.clone());
+        let leader = leader.clone();
+        let is_over = is_done.clone();
         let writing = tokio::spawn(async move {
             let mut times = Vec::new();
             while !is_over.load(Ordering::Relaxed) {

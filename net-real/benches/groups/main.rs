@@ -270,7 +270,8 @@ async fn compare_with_baseline(leader: &Group<Counter>) {
     // Use a few long turns, because the first calls of a turn are slower.
     const TURNS: usize = 8;
     let mut quorum = Quorum::start(NODES);
-    let (mut floor, mut ours) = (Vec::new(), Vec::new());
+    let mut floor = Vec::new();
+    let mut ours = Vec::new();
     for _ in 0..TURNS {
         for _ in 0..CALLS / TURNS {
             let start = Instant::now();
@@ -287,7 +288,8 @@ async fn compare_with_baseline(leader: &Group<Counter>) {
         }
     }
     quorum.end().await;
-    let (floor, ours) = (percentiles(floor), percentiles(ours));
+    let floor = percentiles(floor);
+    let ours = percentiles(ours);
     for (name, (p50, p99)) in [
         ("baseline: raw quinn and files", floor),
         ("execute, alternating with baseline", ours),
@@ -297,7 +299,8 @@ async fn compare_with_baseline(leader: &Group<Counter>) {
 }
 
 async fn latency(cluster: &Cluster) {
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     let raw = raw_round_trip().await;
     let fsync = (cluster.storage == Storage::Durable).then(|| fsync(1));
     if let Some(one) = fsync {
@@ -356,7 +359,8 @@ async fn latency(cluster: &Cluster) {
         times(execute(follower)).await,
     );
     let raw_query = |name: &str, since: Cost, (p50, p99): (f64, f64)| {
-        let (ratio, cost) = (p50 / raw.0, since.per_operation(CALLS as u64));
+        let ratio = p50 / raw.0;
+        let cost = since.per_operation(CALLS as u64);
         println!(
             "  {name:<34} p50 {p50:>7.1} us  p99 {p99:>7.1} us  {ratio:>5.2} raw round trips; {cost}"
         );
@@ -394,7 +398,9 @@ async fn latency(cluster: &Cluster) {
 async fn throughput(cluster: &Cluster) {
     let leader = cluster.leader();
     for in_flight in [1, 64, 256, 1_024] {
-        let (start, mut done, since) = (Instant::now(), 0_u64, cluster.since());
+        let start = Instant::now();
+        let mut done = 0_u64;
+        let since = cluster.since();
         let first = leader.committed();
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
@@ -429,7 +435,9 @@ async fn bulk(cluster: &Cluster) {
     const COUNT: usize = 1_000;
     let leader = cluster.leader();
     for in_flight in [1, 4] {
-        let (start, mut done, since) = (Instant::now(), 0_u64, cluster.since());
+        let start = Instant::now();
+        let mut done = 0_u64;
+        let since = cluster.since();
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
             while calls.len() < in_flight {
@@ -505,7 +513,8 @@ fn steady(rounds: usize) {
     let members = start_on_separate_runtimes();
     let (runtime, _, group) = &members[0];
     let begun = Instant::now();
-    let (first, mut slowest) = (group.status().term, Duration::ZERO);
+    let first = group.status().term;
+    let mut slowest = Duration::ZERO;
     for round in 1..=rounds as u32 {
         while begun.elapsed() < round * Duration::from_secs(600) {
             let call = Instant::now();
@@ -559,7 +568,8 @@ fn many_groups() {
         for _ in 0..5 {
             networks.push(node(networks.first(), None).await);
         }
-        let (memory, start) = (resident(), Instant::now());
+        let memory = resident();
+        let start = Instant::now();
         let mut groups = Vec::new();
         for number in 0..GROUPS {
             for network in &networks {
@@ -581,7 +591,8 @@ fn many_groups() {
         let each = (resident() - memory) / memberships as f64;
         // Groups quiesce after two idle seconds, but some are still changing their voters.
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let (since, span) = (Cost::so_far(), Duration::from_secs(10));
+        let since = Cost::so_far();
+        let span = Duration::from_secs(10);
         tokio::time::sleep(span).await;
         let cpu = Cost::so_far().cpu - since.cpu;
         let busy = cpu.as_secs_f64() / span.as_secs_f64();

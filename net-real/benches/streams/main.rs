@@ -166,7 +166,8 @@ async fn streams(len: usize, messages: usize, consumers: usize, calls: Batching)
         let mut consumer = to.streams().consume::<Raw>();
         readers.push(tokio::spawn(async move {
             if let Batching::Many = calls {
-                let (mut taken, mut batch) = (0, Vec::new());
+                let mut taken = 0;
+                let mut batch = Vec::new();
                 while taken < messages {
                     taken += consumer.recv_many(&mut batch, 1_024).await;
                     assert!(batch.drain(..).all(|message: Raw| message.len() == len));

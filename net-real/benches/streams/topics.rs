@@ -78,7 +78,8 @@ async fn measure(topics: usize, used: usize) -> [Duration; 2] {
         text: "x".repeat(64),
     });
     let posts: Vec<Post> = posts.collect();
-    let (thread, process) = (thread_time(), cpu::cpu_time());
+    let thread = thread_time();
+    let process = cpu::cpu_time();
     for post in posts {
         producer.feed(post).await.expect("failed to send");
     }

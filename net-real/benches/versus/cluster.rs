@@ -393,7 +393,8 @@ impl Cluster {
             return online(&mut self.members[number], timeout);
         }
         // A new producer waits until all replicas are current, and connects to the new leader.
-        let (start, producer) = (Instant::now(), self.writer(None));
+        let start = Instant::now();
+        let producer = self.writer(None);
         producer.restart()?;
         producer.ready(timeout)?;
         Ok(Some(start.elapsed()))

@@ -67,7 +67,8 @@ struct Tally {
 
 impl Tally {
     fn add(&mut self, batch: &mut Vec<Stamp>) {
-        let (now, received) = (unix_nanos(), &mut self.received);
+        let now = unix_nanos();
+        let received = &mut self.received;
         for stamp in batch.drain(..) {
             received.pause = received.pause.max(between(received.ended, now));
             received.ended = now;

@@ -72,7 +72,8 @@ fn compare(options: &Options) -> Result<()> {
         );
     }
     println!("{LEGEND}");
-    let (mut tables, mut failures) = (Tables::new(), 0);
+    let mut tables = Tables::new();
+    let mut failures = 0;
     let cases = (0..options.rounds).flat_map(|_| &cases);
     let turns = cases.flat_map(|case| systems.iter().map(move |system| (*system, case)));
     let turns = turns.filter(|(system, case)| case.includes(*system));

@@ -66,7 +66,8 @@ impl Role {
             | Self::Consumer(Target::Smalti(_), _) => Builder::new_multi_thread(),
             _ => Builder::new_current_thread(),
         };
-        let (runtime, commands) = (builder.enable_all().build()?, Commands::from_stdin());
+        let runtime = builder.enable_all().build()?;
+        let commands = Commands::from_stdin();
         // A spawned task runs on a worker thread, like the tasks of an application.
         runtime.block_on(runtime.spawn(role.perform(commands)))?
     }

@@ -38,7 +38,8 @@ impl Value {
 
     /// Combines the values of one cell from all rounds.
     fn combine(values: impl Iterator<Item = Self>) -> Self {
-        let (mut samples, mut total) = (Vec::new(), 0);
+        let mut samples = Vec::new();
+        let mut total = 0;
         for value in values {
             match value {
                 Self::Median(sample) => samples.push(sample),

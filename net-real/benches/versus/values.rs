@@ -88,7 +88,8 @@ impl Stamp {
                 .ok_or("the value is too short")?;
             Result::Ok(u64::from_str_radix(std::str::from_utf8(digits)?, 16)?)
         };
-        let (number, sent) = (field(0)?, field(16)?);
+        let number = field(0)?;
+        let sent = field(16)?;
         Ok(Self { number, sent })
     }
 }
@@ -132,7 +133,8 @@ impl Order {
     }
 
     pub(crate) fn stamp(&self) -> Stamp {
-        let (number, sent) = (self.number, self.sent);
+        let number = self.number;
+        let sent = self.sent;
         Stamp { number, sent }
     }
 }

@@ -209,7 +209,9 @@ impl Workload {
             started: unix_nanos(),
             ..Outcome::default()
         };
-        let (start, mut pending, mut count) = (Instant::now(), BTreeMap::new(), 0);
+        let start = Instant::now();
+        let mut pending = BTreeMap::new();
+        let mut count = 0;
         let may_end = || !self.awaits_finish || may_finish.load(Ordering::Relaxed);
         let sending = async {
             loop {

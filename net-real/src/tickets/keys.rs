@@ -282,7 +282,8 @@ impl VerifyingKey {
     }
 
     fn ecdsa(curve: &Curve, point: &[u8]) -> Result<Self, Error> {
-        let (name, len) = (curve.algorithm.name(), curve.point_len);
+        let name = curve.algorithm.name();
+        let len = curve.point_len;
         if point.len() != len || point[0] != 4 {
             let reason = format!("an {name} key must have {len} bytes and start with 4");
             return Err(invalid_key(reason));
@@ -507,7 +508,8 @@ impl SigningKey {
     }
 
     fn hmac(algorithm: Algorithm, mac: hmac::Algorithm, secret: &[u8]) -> Result<Self, Error> {
-        let (len, min) = (secret.len(), mac.digest_algorithm().output_len());
+        let len = secret.len();
+        let min = mac.digest_algorithm().output_len();
         if len < min {
             return Err(invalid_input(format!(
                 "the secret has {len} bytes, but the algorithm requires at least {min}"
@@ -661,7 +663,8 @@ impl SigningKey {
     pub fn verifying_key(&self) -> VerifyingKey {
         let key = match &self.secret {
             Secret::Hmac(algorithm, key) => {
-                let (key, tag) = (key.clone(), hmac::sign(key, b"fingerprint"));
+                let tag = hmac::sign(key, b"fingerprint");
+                let key = key.clone();
                 let checks =
                     move |message: &[u8], tag: &[u8]| hmac::verify(&key, message, tag).is_ok();
                 VerifyingKey {

@@ -23,10 +23,8 @@ impl PublicKey {
     /// `ring` validates a key only while it verifies a signature. The same limits are checked here,
     /// so that an unusable key is reported when it is loaded.
     pub(super) fn new(modulus: &[u8], exponent: &[u8]) -> Result<Self, Error> {
-        let (n, e) = (
-            without_leading_zeros(modulus),
-            without_leading_zeros(exponent),
-        );
+        let n = without_leading_zeros(modulus);
+        let e = without_leading_zeros(exponent);
         let is_odd = |number: &[u8]| number.last().is_some_and(|byte| byte % 2 == 1);
         let reason = if !(2_048..=8_192).contains(&bits(&n)) {
             format!("the RSA modulus has {} bits; use 2048 to 8192", bits(&n))

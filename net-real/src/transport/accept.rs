@@ -111,7 +111,8 @@ fn begin(
     };
     let timeout = endpoint.sleep(endpoint.settings.handshake_timeout);
     let protocols = endpoint.protocols.clone();
-    let (reservation, evicted) = (acceptor.budget.reserve(source, 1), acceptor.evicted.clone());
+    let reservation = acceptor.budget.reserve(source, 1);
+    let evicted = acceptor.evicted.clone();
     handshakes.push(Box::pin(async move {
         let connection = smalti_core::select! {
             result = connecting => match result {

@@ -198,7 +198,8 @@ mod tests {
 
     #[test]
     fn the_window_recovers_after_the_route_has_become_longer() {
-        let (mut limit, start) = (QueueLimit::OPEN, Instant::now());
+        let mut limit = QueueLimit::OPEN;
+        let start = Instant::now();
         limit.on_ack(start, 1_000, Duration::from_millis(10));
         let mut round_trip = |number: u32| {
             let rtt = Duration::from_secs(1);

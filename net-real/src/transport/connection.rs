@@ -75,7 +75,8 @@ impl QuicConnection {
         (send, recv): (quinn::SendStream, quinn::RecvStream),
         accepted: Option<&Arc<HalfCounter>>,
     ) -> BiStream {
-        let (close, accepted) = (&self.close, accepted.cloned());
+        let close = &self.close;
+        let accepted = accepted.cloned();
         (
             Box::new(QuicSendStream::new(
                 send,

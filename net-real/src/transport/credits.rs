@@ -285,7 +285,8 @@ impl SendCredit {
         if self.window.reserved() == 0 {
             return None;
         }
-        let (runtime, acknowledged) = (self.credits.runtime.clone(), stream.stopped());
+        let runtime = self.credits.runtime.clone();
+        let acknowledged = stream.stopped();
         let on_reset = Arc::new(Notify::new());
         let reset = on_reset.clone();
         runtime.spawn(Box::pin(async move {

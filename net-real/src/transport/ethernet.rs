@@ -150,20 +150,23 @@ async fn assert_mtu_reaches(
 #[tokio::test]
 async fn mtu_reaches_the_ethernet_limit_without_lost_probes() {
     let local_ip = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
-    let (a, b) = (bind("a", Some(local_ip)), bind("b", Some(local_ip)));
+    let a = bind("a", Some(local_ip));
+    let b = bind("b", Some(local_ip));
     assert_mtu_reaches(&a, &b, (REMOTE_IP, port_of(&b)).into(), 1_452).await;
 }
 
 #[tokio::test]
 async fn mtu_is_larger_on_loopback() {
-    let (a, b) = (bind("a", None), bind("b", None));
+    let a = bind("a", None);
+    let b = bind("b", None);
     assert_mtu_reaches(&a, &b, b.addresses()[0], 6_500).await;
 }
 
 #[tokio::test]
 async fn address_that_received_packets_is_announced_first() {
     let local_ip = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
-    let (a, b) = (bind("a", Some(local_ip)), bind("b", Some(local_ip)));
+    let a = bind("a", Some(local_ip));
+    let b = bind("b", Some(local_ip));
     let address = SocketAddr::from((local_ip, port_of(&a)));
     assert!(
         !a.addresses().contains(&address),

@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn only_the_expected_key_is_accepted() {
-        let (a, b) = (SecretKey::from("a"), SecretKey::from("b"));
+        let a = SecretKey::from("a");
+        let b = SecretKey::from("b");
         let verifier = RawKeyVerifier::new(&provider());
         let key = &certified_key(&provider(), &a).unwrap().cert[0];
         let verify = |expected: Option<PeerId>| {

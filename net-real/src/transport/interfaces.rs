@@ -126,7 +126,8 @@ mod tests {
 
     fn in_use(bound: &str, interfaces: &[&str], in_use: &[&str]) -> Vec<String> {
         let parse = |ips: &[&str]| ips.iter().map(|ip| ip.parse().unwrap()).collect();
-        let (interfaces, in_use): (Vec<_>, Vec<_>) = (parse(interfaces), parse(in_use));
+        let interfaces: Vec<_> = parse(interfaces);
+        let in_use: Vec<_> = parse(in_use);
         reachable(bound.parse().unwrap(), &interfaces, &in_use)
             .iter()
             .map(SocketAddr::to_string)

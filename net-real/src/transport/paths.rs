@@ -139,7 +139,9 @@ impl PathSocket {
         if received.chunks(stride).all(is_quic) {
             return;
         }
-        let (now, mut outgoing, mut found) = (self.now(), Vec::new(), Vec::new());
+        let now = self.now();
+        let mut outgoing = Vec::new();
+        let mut found = Vec::new();
         let from = canonical(meta.addr);
         let mut table = self.table();
         for packet in received.chunks(stride) {

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_hostile_sender_cannot_exceed_its_credit() {
-        let (mut reassembly, credit) = (Reassembly::default(), Credit::INITIAL);
+        let mut reassembly = Reassembly::default();
+        let credit = Credit::INITIAL;
         assert!(reassembly.insert(credit.limit(), b"x", credit).is_err());
         let offsets = (1..credit.limit()).step_by(2);
         let stored = offsets.take_while(|it| reassembly.insert(*it, b"x", credit).is_ok());

@@ -311,8 +311,11 @@ impl QuicRecvStream {
         limit: usize,
     ) -> Poll<Result<Option<usize>, StreamError>> {
         let reassembly = self.reassembly.get_or_insert_default();
-        let (start, credit) = (self.window.read(), self.window.granted());
-        let (mut len, mut has_ended, mut lost) = (0, false, None);
+        let start = self.window.read();
+        let credit = self.window.granted();
+        let mut len = 0;
+        let mut has_ended = false;
+        let mut lost = None;
         // While there is a gap, take all that has arrived, so that no gaps accumulate in quinn.
         while len < limit || !reassembly.is_empty() {
             let is_in_order = reassembly.is_empty();

@@ -119,7 +119,8 @@ async fn acceptor_without_the_secret_key_is_reported_as_wrong_peer() {
         result = dial => result,
         _ = thief.accept() => panic!("the handshake was completed"),
     };
-    let (peer, address) = (SecretKey::from("b").peer_id(), thief.addresses()[0]);
+    let peer = SecretKey::from("b").peer_id();
+    let address = thief.addresses()[0];
     assert_eq!(result.err(), Some(DialError::WrongPeer { peer, address }));
 }
 
@@ -156,7 +157,8 @@ async fn restarted_node_resets_connections_from_before_its_crash() {
 
 #[tokio::test]
 async fn connection_migrates_to_the_dialers_new_address() {
-    let (a, b) = (bind("a"), bind("b"));
+    let a = bind("a");
+    let b = bind("b");
     let (connection, accepted) = connect(&*a, &*b, "b").await;
     let mut request = connection.open().await.unwrap();
     write(&mut request, b"first").await.unwrap();
@@ -242,7 +244,8 @@ async fn close_code_is_delivered_when_the_congestion_window_is_full() {
 
 #[tokio::test]
 async fn non_quic_packets_are_ignored() {
-    let (a, b) = (bind("a"), bind("b"));
+    let a = bind("a");
+    let b = bind("b");
     let stranger = std::net::UdpSocket::bind(loopback()).unwrap();
     for len in [0, 1, 20, 1_200, 9_000] {
         for first in [0x00, 0x40, 0xc0, 0xff] {

@@ -60,7 +60,8 @@ fn the_book_has_every_setting_with_its_default() {
 
 #[tokio::test]
 async fn a_node_starts_from_variables() {
-    let (key, secret) = ("07".repeat(32), "08".repeat(32));
+    let key = "07".repeat(32);
+    let secret = "08".repeat(32);
     let file = format!(
         "{}/env-{}.secret",
         env!("CARGO_TARGET_TMPDIR"),

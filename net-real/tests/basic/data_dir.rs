@@ -36,7 +36,8 @@ impl Drop for NodeScratchDir {
 async fn data_directory_preserves_the_node_key() {
     let scratch = NodeScratchDir::new("key");
     let first = bounded(scratch.node().build()).await.unwrap();
-    let (id, key) = (first.local().id(), first.local().secret_key().clone());
+    let id = first.local().id();
+    let key = first.local().secret_key().clone();
     bounded(first.shutdown()).await;
     for again in [scratch.node(), scratch.node().with_secret_key(key)] {
         let again = bounded(again.build()).await.unwrap();

@@ -23,11 +23,9 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
         let node = builder.build_on(Arc::new(runtime)).await;
         node.expect("loopback has a free port")
     };
-    let (a, b, stranger) = (
-        start("ours").await,
-        start("ours").await,
-        start("theirs").await,
-    );
+    let a = start("ours").await;
+    let b = start("ours").await;
+    let stranger = start("theirs").await;
     let mut catalog = a.discovery().catalog_watch();
     let met = catalog.wait_for(|catalog| catalog.get(&b.local().id()).is_some());
     let met = tokio::time::timeout(TIMEOUT, met).await;

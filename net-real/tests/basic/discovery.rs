@@ -65,7 +65,8 @@ async fn bootstrap_peer_can_be_a_host_name() {
         .build()
         .await
         .unwrap();
-    let (id, port) = (a.local().id(), a.local().addresses()[0].port());
+    let id = a.local().id();
+    let port = a.local().addresses()[0].port();
     let named: PeerAddr = format!("{id}@localhost:{port}").parse().unwrap();
     let b = Network::builder("named")
         .no_auto_bootstrap()
@@ -120,15 +121,14 @@ async fn network_secret_can_be_rotated_with_rolling_restarts() {
         one.discovery().sync_with(addr).await.is_ok()
     };
     for pair in rounds.windows(2) {
-        let (before, after) = (start(pair[0], None).await, start(pair[1], None).await);
+        let before = start(pair[0], None).await;
+        let after = start(pair[1], None).await;
         assert!(meets(&before, &after).await && meets(&after, &before).await);
         before.shutdown().await;
         after.shutdown().await;
     }
-    let (first, last) = (
-        start(("old", None), None).await,
-        start(rounds[2], None).await,
-    );
+    let first = start(("old", None), None).await;
+    let last = start(rounds[2], None).await;
     assert!(!meets(&first, &last).await);
     first.shutdown().await;
     last.shutdown().await;

@@ -22,7 +22,8 @@ async fn test_nodes_share_nothing_and_outlive_their_network_handle() {
         let prices = soon("the map", Prices::online_writer(&network)).await;
         (network.network_id(), prices.unwrap())
     };
-    let ((first_id, first), (second_id, second)) = (open().await, open().await);
+    let (first_id, first) = open().await;
+    let (second_id, second) = open().await;
     assert_ne!(first_id, second_id);
     soon("a write", first.insert("tea".to_owned(), 1))
         .await

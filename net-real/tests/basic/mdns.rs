@@ -21,7 +21,8 @@ async fn nodes_discover_each_other_by_network_name_using_mdns() {
             Map::<String, u32>::builder(&a, id).online_writer(),
             Map::<String, u32>::builder(&b, id).online_writer()
         );
-        let (of_a, of_b) = (maps.0.unwrap(), maps.1.unwrap());
+        let of_a = maps.0.unwrap();
+        let of_b = maps.1.unwrap();
         of_a.insert("a".to_owned(), 1).await.unwrap();
         of_b.insert("b".to_owned(), 2).await.unwrap();
         // Both writes are visible, so the nodes have created one collection instead of two separate

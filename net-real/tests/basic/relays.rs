@@ -31,7 +31,8 @@ async fn start_behind_nat(relay: &Network) -> NodeBehindNat {
     let address = relay.local().addresses()[0];
     let policy = Arc::new(Mutex::new(InboundPolicy::Only(address)));
     let direct_packets = Arc::new(AtomicUsize::new(0));
-    let (shared_policy, counted) = (policy.clone(), direct_packets.clone());
+    let shared_policy = policy.clone();
+    let counted = direct_packets.clone();
     let runtime = smalti::internal::runtime_with_socket(move |inner| {
         Arc::new(Nat {
             inner,
@@ -53,10 +54,8 @@ async fn start_behind_nat(relay: &Network) -> NodeBehindNat {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_use_a_relay_until_they_find_a_direct_path() {
     let relay = on_loopback().with_relaying().build().await.unwrap();
-    let (a, b) = (
-        start_behind_nat(&relay).await,
-        start_behind_nat(&relay).await,
-    );
+    let a = start_behind_nat(&relay).await;
+    let b = start_behind_nat(&relay).await;
     let mut consumer = b.node.streams().consume::<u32>();
     let producer = a.node.streams().produce::<u32>();
     let subscribed = producer.when().subscribed();

@@ -190,7 +190,8 @@ impl Cluster {
         };
         let cost = total.times(1.0 / count as f64);
         let test = std::thread::current();
-        let (test, members) = (test.name().unwrap_or_default(), self.members.len());
+        let test = test.name().unwrap_or_default();
+        let members = self.members.len();
         println!("{test}, {members} members, {in_flight} in flight: {cost:.2?}");
         cost
     }

@@ -237,7 +237,8 @@ impl<'a> Campaign<'a> {
         let names = self.scenarios.iter().map(|scenario| scenario.name().len());
         let width = names.max().unwrap_or(0);
         for scenario in self.scenarios {
-            let (name, nodes) = (scenario.name(), scenario.nodes().default);
+            let name = scenario.name();
+            let nodes = scenario.nodes().default;
             let description = scenario.description();
             writeln!(out, "{name:width$}  {nodes:>5} nodes  {description}")?;
         }
@@ -246,7 +247,8 @@ impl<'a> Campaign<'a> {
 
     /// Returns the command that replays a seed.
     fn replay_command(&self, scenario: &dyn Scenario, seed: u64, shape: Shape) -> String {
-        let (program, name) = (&self.program, scenario.name());
+        let program = &self.program;
+        let name = scenario.name();
         let nodes = shape.nodes.map(|nodes| format!(" --nodes {nodes}"));
         let nodes = nodes.unwrap_or_default();
         let command = format!("{program} replay {name} --seed {seed}{nodes}");

@@ -28,7 +28,8 @@ impl Campaign<'_> {
         let options = arguments.shape.options();
         let range = arguments.seeds.as_ref().map(Seeds::range);
         let range = range.or(arguments.limit.map(|_| new_seeds()));
-        let (mut seeds, mut failures) = (0, 0);
+        let mut seeds = 0;
+        let mut failures = 0;
         for (index, &scenario) in selected.iter().enumerate() {
             let name = scenario.name();
             let _interrupt_message = list_on_interrupt(&selected[index + 1..]);
@@ -58,7 +59,8 @@ impl Campaign<'_> {
                 failures += check_required_points(scenario, &tally, out)?;
             }
         }
-        let [seeds_text, failures_text] = [counted(seeds, "seed"), counted(failures, "failure")];
+        let seeds_text = counted(seeds, "seed");
+        let failures_text = counted(failures, "failure");
         writeln!(out, "{seeds_text}, {failures_text}")?;
         Ok(failures == 0)
     }
@@ -139,7 +141,8 @@ fn check_exemptions(
     tally: &Tally,
     out: &mut impl Write,
 ) -> io::Result<u64> {
-    let (seeds, mut excessive) = (tally.seeds(), 0);
+    let seeds = tally.seeds();
+    let mut excessive = 0;
     for (point, limit_ppm) in scenario.exemptions() {
         let exempt = tally.coverage.count(point);
         let is_excessive = seeds >= SAMPLE_SIZE_MIN

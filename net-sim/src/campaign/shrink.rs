@@ -17,7 +17,8 @@ pub(super) fn shrink(
     campaign: &Campaign<'_>,
     out: &mut impl Write,
 ) -> io::Result<Result<bool, UsageError>> {
-    let (seed, options) = (arguments.seed, arguments.shape.options());
+    let seed = arguments.seed;
+    let options = arguments.shape.options();
     for &scenario in selected {
         let name = scenario.name();
         let shrunk = match shrink_failure(scenario, seed, &options, arguments.runs) {

@@ -204,7 +204,8 @@ fn broken_pipe_does_not_change_the_exit_code() {
         ("check-determinism fickle --seeds 0..2", 1),
         ("list", 0),
     ] {
-        let (mut out, fickle) = (OneLineRead::default(), Nondeterministic(AtomicU64::new(0)));
+        let mut out = OneLineRead::default();
+        let fickle = Nondeterministic(AtomicU64::new(0));
         let arguments = std::iter::once("campaign").chain(line.split_whitespace());
         let arguments = arguments.map(OsString::from);
         let code = run_arguments(arguments, &[&Brittle, &fickle], &mut out).unwrap();

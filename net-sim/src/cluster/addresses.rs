@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn host_is_found_only_at_its_current_address() {
         let mut table = AddressTable::default();
-        let [one, two] = [NodeIndex(0), NodeIndex(1)];
+        let one = NodeIndex(0);
+        let two = NodeIndex(1);
         let before = table.address_of(one);
         assert_eq!(before, first_address_of(one));
         assert_eq!(table.host_at(before, 2), Some(one));

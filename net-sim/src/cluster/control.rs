@@ -101,7 +101,8 @@ impl Control {
     /// # }
     /// ```
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + use<> {
-        let (run, until) = (self.0.clone(), self.0.lock().now + duration);
+        let run = self.0.clone();
+        let until = self.0.lock().now + duration;
         // No waker is required, because the script is polled in every step.
         poll_fn(move |_| {
             if run.lock().now >= until {
@@ -157,7 +158,8 @@ impl Control {
         description: &str,
         mut holds: impl FnMut() -> bool,
     ) -> impl Future<Output = ()> {
-        let (run, description) = (self.0.clone(), description.to_owned());
+        let run = self.0.clone();
+        let description = description.to_owned();
         let until = self.0.lock().now + within;
         poll_fn(move |_| {
             if holds() {

@@ -448,7 +448,8 @@ mod tests {
     /// Writes each key to two maps in turn. The other hosts only retain the maps.
     async fn write_twice(network: Network, is_writer: bool) -> AppResult {
         let open = |name| Map::<u64, ()>::builder(&network, name).online_writer();
-        let (first, second) = (open("first").await?, open("second").await?);
+        let first = open("first").await?;
+        let second = open("second").await?;
         if !is_writer {
             return std::future::pending().await;
         }

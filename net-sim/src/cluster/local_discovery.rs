@@ -82,7 +82,8 @@ impl SimLocalDiscovery {
             announcement.presence.peer,
             announcement.presence.addresses.clone(),
         );
-        let (node, boot) = (*node, announcement.boot.boot);
+        let node = *node;
+        let boot = announcement.boot.boot;
         drop(state);
         self.seen.insert(node, boot);
         Some(found)

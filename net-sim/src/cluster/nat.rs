@@ -103,7 +103,9 @@ mod tests {
     #[test]
     fn each_nat_type_filters_as_specified() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (relay, other_port, other) = ("192.168.0.1:1", "192.168.0.1:2", "192.168.0.2:1");
+        let relay = "192.168.0.1:1";
+        let other_port = "192.168.0.1:2";
+        let other = "192.168.0.2:1";
         for (nat, accepts) in [
             (Nat::FullCone, [true, true, true]),
             (Nat::AddressRestricted, [true, true, false]),

@@ -146,7 +146,8 @@ impl RunState {
             Activity::Leadership { group, .. } => return Some(self.elected(host, group)),
             Activity::Query(_) => return None,
             Activity::Command(group) => {
-                let (now, group) = (self.current_time(), digest(group));
+                let now = self.current_time();
+                let group = digest(group);
                 self.observations.write_started(host, now, group);
                 (OpenActivity::Command(group), Milestone::Write)
             }

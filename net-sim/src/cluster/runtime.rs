@@ -64,7 +64,8 @@ impl TimeSource for SimRuntime {
     }
 
     fn sleep_until(&self, deadline: Instant, reason: &'static str) -> BoxFuture<'static, ()> {
-        let (run, boot) = (self.run.clone(), self.boot);
+        let run = self.run.clone();
+        let boot = self.boot;
         Box::pin(async move {
             let mut alarm = Alarm::default();
             poll_fn(|cx| poll_deadline(&run, boot, &mut alarm, cx, deadline)).await;
@@ -135,7 +136,8 @@ impl Spawner for SimRuntime {
     }
 
     fn blocking(&self, name: &'static str, work: BlockingWork) {
-        let (run, boot) = (self.run.clone(), self.boot);
+        let run = self.run.clone();
+        let boot = self.boot;
         let disk = {
             let state = run.lock();
             if !state.is_live(boot) {
@@ -147,7 +149,8 @@ impl Spawner for SimRuntime {
         let end = work();
         let hangs = disk.take_hanging_read();
         let failures = disk.failures() - failures;
-        let (counts, mut cost) = (disk.counts(), disk.take_cost());
+        let counts = disk.counts();
+        let mut cost = disk.take_cost();
         if name.starts_with("group: ") {
             // These jobs need CPU time, during which the group handles other events.
             let now = run.lock().sim_time(boot);
@@ -189,7 +192,8 @@ impl Stores for SimRuntime {
         network: NetworkId,
         configured_key: Option<SecretKey>,
     ) -> BoxFuture<'_, Result<OpenStore, StorageError>> {
-        let (run, boot) = (self.run.clone(), self.boot);
+        let run = self.run.clone();
+        let boot = self.boot;
         run.lock().host_mut(boot.node).retains_key |= configured_key.is_some();
         let opening = run_blocking(self, "open the store", move || {
             stores::open(&run, boot, &directory, network, configured_key)

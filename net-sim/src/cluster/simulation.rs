@@ -869,7 +869,8 @@ impl Simulation {
         });
         let bootstrap =
             first.map(|first| PeerAddr::new(self.peer_id(&first), self.address(&first)));
-        let (network, deployments) = (self.network, self.deployments.clone());
+        let network = self.network;
+        let deployments = self.deployments.clone();
         let app = Rc::new(app);
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);

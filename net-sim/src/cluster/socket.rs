@@ -61,7 +61,8 @@ impl Socket {
         let Some(route) = state.route(self.boot, self.port, to, bytes.len(), digest) else {
             return;
         };
-        let (now, copies) = (state.sim_time(self.boot), route.copies);
+        let now = state.sim_time(self.boot);
+        let copies = route.copies;
         let packet = match copies.corrupt {
             Some(change) => corrupted(&bytes, change),
             None => bytes,
@@ -75,7 +76,8 @@ impl Socket {
     /// Returns the next packet that has arrived, with its source address.
     pub(super) fn receive(&self) -> Option<(SocketAddr, Bytes)> {
         let mut state = self.run.lock();
-        let (now, node) = (state.sim_time(self.boot), self.boot.node);
+        let now = state.sim_time(self.boot);
+        let node = self.boot.node;
         let (from, packet) = state.wire.receive((node, self.port), now)?;
         let digest = digest_of(&packet, from);
         state
@@ -128,7 +130,8 @@ impl RunState {
         if !self.is_live(sender) {
             return None;
         }
-        let (now, node) = (self.sim_time(sender), sender.node);
+        let now = self.sim_time(sender);
+        let node = sender.node;
         self.host_mut(node).bytes_sent += len as u64;
         let copies = self.faults.packet(now, node, target, len);
         let kind = match copies.first {

@@ -134,7 +134,8 @@ impl HostState {
     pub(super) fn may_poll(&mut self, now: SimTime) -> bool {
         let (at, polls) = &mut self.polled;
         if *at != now {
-            (*at, *polls) = (now, 0);
+            *at = now;
+            *polls = 0;
         }
         *polls += 1;
         self.spins |= *polls > POLLS_MAX;
@@ -286,7 +287,8 @@ impl RunState {
     }
 
     pub(super) fn record_fault(&mut self, fault: Fault) {
-        let (now, text) = (self.now, fault.to_string());
+        let now = self.now;
+        let text = fault.to_string();
         self.trace.record(
             now,
             NodeIndex(u32::MAX),

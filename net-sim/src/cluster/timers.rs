@@ -94,7 +94,8 @@ impl Timer {
 
     /// Arms the timer to wake `task` at `at`, replacing any previous deadline.
     pub(super) fn set(&mut self, at: SimTime, task: &Waker) {
-        let (waiting, key) = (&mut self.timers.lock().waiting, (tick(at), self.key.1));
+        let waiting = &mut self.timers.lock().waiting;
+        let key = (tick(at), self.key.1);
         if key != self.key {
             waiting.remove(&std::mem::replace(&mut self.key, key));
         }
@@ -146,7 +147,8 @@ mod tests {
     #[test]
     fn timers_fire_once_at_their_latest_deadline() {
         assert!(Timer::on_current_host().is_none());
-        let (timers, woken) = (Timers::default(), Arc::new(Mutex::new(String::new())));
+        let timers = Timers::default();
+        let woken = Arc::new(Mutex::new(String::new()));
         let _entered = timers.enter();
         let task = |name| Waker::from(Arc::new(Task(name, woken.clone())));
         let [mut a, mut b, mut c, mut dropped] =

@@ -35,7 +35,8 @@ use super::current::now;
 /// simulation.run().unwrap();
 /// ```
 pub fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + Unpin + use<> {
-    let (until, mut alarm) = (now() + duration, Alarm::default());
+    let until = now() + duration;
+    let mut alarm = Alarm::default();
     // Use cooperative scheduling, so that a loop of zero-length sleeps yields to the executor and
     // can be detected as a busy loop.
     cooperative(poll_fn(move |cx| alarm.poll_at(cx, now(), until)))

@@ -159,7 +159,8 @@ impl FileState {
     /// Flips a bit in the durable contents. Reads also see the flip, unless an unsynced change has
     /// overwritten that byte.
     pub(super) fn flip(&mut self, bit: u64) {
-        let (at, mask) = ((bit / 8) as usize, 1 << (bit % 8));
+        let at = (bit / 8) as usize;
+        let mask = 1 << (bit % 8);
         let Some(durable) = self.durable.get_mut(at) else {
             return;
         };
@@ -259,7 +260,8 @@ fn apply_survivors(
 }
 
 fn put(file: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
-    let (from, to) = (offset as usize, offset as usize + bytes.len());
+    let from = offset as usize;
+    let to = offset as usize + bytes.len();
     if file.len() < to {
         file.resize(to, 0);
     }

@@ -128,7 +128,8 @@ impl Disk for Mount {
 
     /// Counts as no operation, so that a node's metrics consume no injected fault.
     fn usage(&self) -> io::Result<u64> {
-        let (directory, files) = (self.path(""), self.disk.files().into_iter());
+        let directory = self.path("");
+        let files = self.disk.files().into_iter();
         let own = files.filter(|(path, _)| path.starts_with(&directory));
         Ok(own.map(|(_, len)| len).sum())
     }
@@ -184,7 +185,8 @@ impl DiskFile for MountedFile {
         let fails = disk.begin(self.boot, DiskOperation::Write { bytes: len })?;
         let before = lock(&self.state).len();
         disk.check_space(end.saturating_sub(before))?;
-        let (sequence, mut file) = (disk.sequence(), lock(&self.state));
+        let sequence = disk.sequence();
+        let mut file = lock(&self.state);
         if fails {
             let written = below(&mut disk.rng, len) as usize;
             file.write(sequence, offset, &bytes[..written]);

@@ -217,7 +217,8 @@ fn calls_cost_simulated_time_and_are_counted() {
     let disk = half_written(1);
     let cost = disk.take_cost();
     // The cost covers one file creation, two writes and one sync.
-    let (low, high) = (Duration::from_micros(130), Duration::from_micros(2_300));
+    let low = Duration::from_micros(130);
+    let high = Duration::from_micros(2_300);
     assert!((low..=high).contains(&cost), "{cost:?}");
     assert_eq!(disk.take_cost(), Duration::ZERO);
     let counts = disk.counts();
@@ -331,7 +332,8 @@ fn injected_write_failures_are_counted_per_boot() {
 
 #[test]
 fn crash_counts_lost_changes() {
-    let (mut none, mut all) = (0, 0);
+    let mut none = 0;
+    let mut all = 0;
     for seed in 0..50 {
         let disk = half_written(seed);
         disk.crash();

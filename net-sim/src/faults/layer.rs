@@ -304,11 +304,9 @@ impl FaultLayer {
 }
 
 fn sample_latency(rng: &mut ChaCha8Rng, links: &LinkFaults) -> Duration {
-    let (min, mean, max) = (
-        nanos(links.latency.min),
-        nanos(links.latency.mean),
-        nanos(links.latency.max),
-    );
+    let min = nanos(links.latency.min);
+    let mean = nanos(links.latency.mean);
+    let max = nanos(links.latency.max);
     if mean <= min {
         return links.latency.min;
     }
@@ -514,7 +512,8 @@ mod tests {
 
     #[test]
     fn ending_one_partition_leaves_overlapping_partitions() {
-        let (left, right) = (vec![A, FAR], vec![B]);
+        let left = vec![A, FAR];
+        let right = vec![B];
         let mut layer = layer(LinkFaults::default());
         layer.apply(&Fault::Partition(left.clone(), right.clone()));
         layer.apply(&Fault::Partition(vec![A], vec![B]));

@@ -534,7 +534,8 @@ fn random_churn(rng: &mut ChaCha8Rng) -> Option<Churn> {
 /// Returns the events at `until` that undo the clock jumps and stop the drift of `events`. The
 /// offset that drift has accumulated remains.
 pub(crate) fn reset_clocks(events: &[FaultEvent], until: SimTime) -> Vec<FaultEvent> {
-    let (mut jumps, mut drifts) = (BTreeMap::<NodeIndex, i64>::new(), BTreeSet::new());
+    let mut jumps = BTreeMap::<NodeIndex, i64>::new();
+    let mut drifts = BTreeSet::new();
     for event in events {
         match event.fault {
             Fault::Jump(node, micros) => {
@@ -724,8 +725,12 @@ mod tests {
             plan.add_slow_nodes(&mut Streams::new(seed).stream("slow nodes"));
             let schedule = plan.schedule(&Streams::new(seed), 7, MINUTE);
             assert!(schedule.events.is_sorted_by_key(|event| event.at));
-            let (mut down, mut paused, mut offset, mut drift) = (0i32, 0i32, 0i64, 0i32);
-            let (mut full, mut slow) = (0i32, BTreeSet::new());
+            let mut down = 0i32;
+            let mut paused = 0i32;
+            let mut offset = 0i64;
+            let mut drift = 0i32;
+            let mut full = 0i32;
+            let mut slow = BTreeSet::new();
             let mut slow_nodes = BTreeSet::new();
             for event in &schedule.events {
                 assert!(event.at <= MINUTE);
@@ -774,7 +779,8 @@ mod tests {
         ];
         for (class, names) in table {
             let mut plan = FaultPlan::default();
-            let (every, lasts) = (Duration::from_secs(3), Duration::from_secs(1));
+            let every = Duration::from_secs(3);
+            let lasts = Duration::from_secs(1);
             *class(&mut plan) = Some(Churn { every, lasts });
             let events = plan.schedule(&Streams::new(1), 5, MINUTE).events;
             assert!(events.len() >= 10, "{names:?}");
@@ -798,7 +804,8 @@ mod tests {
                 .schedule(&Streams::new(9), nodes, MINUTE)
                 .events
                 .into_iter();
-            let (mut down, mut down_max) = (BTreeSet::new(), 0);
+            let mut down = BTreeSet::new();
+            let mut down_max = 0;
             for event in events {
                 match event.fault {
                     Fault::Crash(node) => down.insert(node),

@@ -29,7 +29,8 @@ pub(crate) enum Isolation {
 /// The thread inherits the name and the `tracing` subscriber of the calling thread. Create a
 /// subscriber outside of `body`, because its hash maps would change the order of all later ones.
 pub(crate) fn isolated<R: Send>(seed: u64, body: impl FnOnce() -> R + Send) -> R {
-    let (subscriber, is_quiet) = (tracing::dispatcher::get_default(Clone::clone), is_quiet());
+    let subscriber = tracing::dispatcher::get_default(Clone::clone);
+    let is_quiet = is_quiet();
     let run = move || {
         let _randomness = SeededRandomness::enter(seed, "randomness of the setup");
         let _clocks = Clocks::exact(SimTime::ZERO).enter();

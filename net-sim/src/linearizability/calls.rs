@@ -233,9 +233,11 @@ mod tests {
         let sum = Rc::new(RefCell::new(0));
         let mut simulation = Simulation::new(1);
         for (name, wait, number) in [("a", 1, 5), ("b", 2, 0)] {
-            let (calls, sum) = (calls.clone(), sum.clone());
+            let calls = calls.clone();
+            let sum = sum.clone();
             simulation = simulation.host(name, move |_| {
-                let (calls, sum) = (calls.clone(), sum.clone());
+                let calls = calls.clone();
+                let sum = sum.clone();
                 async move {
                     tokio::time::sleep(Duration::from_secs(wait)).await;
                     let add = async {

@@ -176,7 +176,8 @@ impl<M: Model> CounterExample<M> {
             .map(|(op, ..)| op.client().to_string().len());
         let name_width = names.max().unwrap_or_default();
         for (entry, (operation, called, returned)) in conflict.iter().zip(&operations) {
-            let (begin, end) = (column(*called), column(*returned));
+            let begin = column(*called);
+            let end = column(*returned);
             let mut bar = " ".repeat(begin) + "|";
             if end > begin {
                 bar += &"-".repeat(end - begin - 1);

@@ -110,7 +110,8 @@ fn open<Op, Output>(
     by_call.sort_by_key(|&number| operations[known[number]].call_order());
     let mut calls = by_call.into_iter().peekable();
     let mut active = std::collections::BTreeSet::new();
-    let (mut open, mut ends) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut ends = Vec::new();
     for (number, &op) in known.iter().enumerate() {
         let returned = operations[op].returned();
         while let Some(call) =

@@ -83,7 +83,8 @@ struct ConflictShrinker<'s, 'a, M: Model> {
 impl<M: Model> ConflictShrinker<'_, '_, M> {
     /// Returns the length of the shortest prefix of `all` that is not linearizable.
     fn first_conflict(&mut self, all: &[usize], good: usize) -> usize {
-        let (mut good, mut bad) = (good, all.len());
+        let mut good = good;
+        let mut bad = all.len();
         let mut further = 1;
         while good + 1 < bad {
             // The conflict is usually close to `good`, so search exponentially from there.

@@ -115,7 +115,8 @@ impl Milestones {
     /// Returns the summary of the test `name`, or `None` if no feature with expected events was
     /// used.
     pub(super) fn summary(&self, name: &str, passed: u64) -> Option<String> {
-        let (mut covered, mut missing) = (Vec::new(), String::new());
+        let mut covered = Vec::new();
+        let mut missing = String::new();
         for expected in EXPECTED
             .iter()
             .filter(|it| self.0.contains_key(&it.feature))

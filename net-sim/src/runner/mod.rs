@@ -162,7 +162,9 @@ fn run_parallel<R: Send, E>(
     let (sender, results) = mpsc::sync_channel(1);
     thread::scope(|scope| {
         for _ in 0..jobs {
-            let (next, run, sender) = (&next, &run, sender.clone());
+            let next = &next;
+            let run = &run;
+            let sender = sender.clone();
             thread::Builder::new()
                 .name(name.to_owned())
                 .spawn_scoped(scope, move || {

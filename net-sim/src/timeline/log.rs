@@ -46,7 +46,9 @@ impl Line {
     /// Parses a line that starts with the output of [`TabSeparatedTime`].
     fn parse(number: u64, line: &str) -> Option<Self> {
         let mut fields = line.splitn(3, '\t');
-        let (time, host, rest) = (fields.next()?, fields.next()?, fields.next()?);
+        let time = fields.next()?;
+        let host = fields.next()?;
+        let rest = fields.next()?;
         let (level, rest) = rest.trim().split_once(' ')?;
         // The spans of the line, if any, precede its target.
         let mut prefixes = rest.trim_start().split(": ");

@@ -80,10 +80,8 @@ impl Timeline {
             ));
         }
         for FaultEvent { at, fault } in report.faults.iter().filter(|it| is_instant(it)) {
-            let (host, label) = (
-                fault.node().unwrap_or(SCRIPT),
-                fault.describe(&report.hosts),
-            );
+            let host = fault.node().unwrap_or(SCRIPT);
+            let label = fault.describe(&report.hosts);
             items.push(TimelineItem::at(*at, host, TimelineItemKind::Fault, label));
         }
         items.sort_by_key(|item| item.start);

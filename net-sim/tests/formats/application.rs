@@ -183,7 +183,10 @@ impl Application {
         self.write_queue().await?;
         self.write_log().await?;
 
-        let (set, cell, once, emitter) = (&self.set, &self.cell, &self.once, &self.emitter);
+        let set = &self.set;
+        let cell = &self.cell;
+        let once = &self.once;
+        let emitter = &self.emitter;
         until_snapshot(|| set.status(), async || set.insert("a".to_owned()).await).await?;
         set.insert("b".to_owned()).await?;
         until_snapshot(|| cell.status(), async || cell.set(1).await).await?;

@@ -75,7 +75,8 @@ pub(crate) fn read(files: &Files) -> Findings {
         visit_formats(&mut reader);
         reader.finish();
     }
-    let (frozen, computed) = (text(files, COMPUTED), computed());
+    let frozen = text(files, COMPUTED);
+    let computed = computed();
     for (name, bytes) in frozen.lines().filter_map(|line| line.split_once('\t')) {
         let current = computed.iter().find(|(other, _)| *other == name);
         if current.is_none_or(|(_, current)| hex::encode(current) != bytes) {
@@ -153,7 +154,8 @@ impl FormatVisitor for FixtureReader<'_> {
 
 /// Returns the bytes that this build computes from fixed inputs.
 fn computed() -> Vec<(&'static str, Vec<u8>)> {
-    let (key, network) = (SecretKey::from("dialer"), NetworkId::from("formats"));
+    let key = SecretKey::from("dialer");
+    let network = NetworkId::from("formats");
     let exporter = [7; 32];
     let context = HelloContext {
         network,
@@ -170,7 +172,8 @@ fn computed() -> Vec<(&'static str, Vec<u8>)> {
     let entry = VerifiedEntry::sign(entry.with_tags([Tag::from("eu")]), &key);
     let entry = entry.expect("the entry is within the limits");
 
-    let (group_key, write_key) = (GroupKey::from_secret("key"), WriteKey::from_secret("write"));
+    let group_key = GroupKey::from_secret("key");
+    let write_key = WriteKey::from_secret("write");
     let group = group_key.group_id(Some(&write_key.verifier()));
     let session = AdminSession { group, exporter };
     let access = WriteAccess::Writer(write_key.clone());
@@ -213,7 +216,8 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn segment(is_filtered: bool) -> Vec<u8> {
-    let (mut frame, at) = (BytesMut::new(), WallTime::from_micros(5));
+    let mut frame = BytesMut::new();
+    let at = WallTime::from_micros(5);
     let mut writer = match is_filtered {
         true => SegmentWriter::begin_selected(&mut frame, 7, at),
         false => SegmentWriter::begin(&mut frame, 7, at),

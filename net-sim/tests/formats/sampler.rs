@@ -44,7 +44,8 @@ impl Variant {
 
 /// Returns encodings of `T` that together contain every variant of every enum in `T`.
 pub(crate) fn generate<T: Serialize + DeserializeOwned>() -> Vec<Vec<u8>> {
-    let (mut samples, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut samples = Vec::new();
+    let mut seen = BTreeSet::new();
     let mut pending = VecDeque::from([Vec::new()]);
     while let Some(choices) = pending.pop_front() {
         // The operators of criteria are valid only after their operands.
@@ -332,7 +333,8 @@ struct Elements<'a, 'de> {
 impl<'de> Elements<'_, 'de> {
     fn element<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         let sampler = &mut *self.sampler;
-        let (start, was_padding) = (sampler.text.len(), sampler.is_padding);
+        let start = sampler.text.len();
+        let was_padding = sampler.is_padding;
         if self.index > 0 {
             sampler.text.push(' ');
         }

@@ -43,8 +43,10 @@ fn key() -> SecretKey {
 /// Runs `test` on a node whose data directory starts with `files`. The node is the bootstrap peer
 /// of one other node.
 fn run(files: Files, test: impl AsyncFn(Network, Control) -> AppResult + 'static) -> Outcome {
-    let (control, test) = (Rc::new(RefCell::new(None)), Rc::new(test));
-    let (of_script, is_new) = (control.clone(), files.is_empty());
+    let control = Rc::new(RefCell::new(None));
+    let test = Rc::new(test);
+    let of_script = control.clone();
+    let is_new = files.is_empty();
     let address = Rc::new(RefCell::new(None));
     let of_peer = address.clone();
     let simulation = Simulation::new(1)
@@ -58,7 +60,9 @@ fn run(files: Files, test: impl AsyncFn(Network, Control) -> AppResult + 'static
             std::future::ready(())
         })
         .host_on_runtime(HOST, move |runtime| {
-            let (control, test, address) = (control.clone(), test.clone(), address.clone());
+            let control = control.clone();
+            let test = test.clone();
+            let address = address.clone();
             async move {
                 let mut builder = NetworkBuilder::new(NETWORK).with_data_dir(DIRECTORY);
                 if is_new {
@@ -230,7 +234,8 @@ fn load_changed(mut files: Files, change: fn(&mut [u8])) -> Result<(), StorageEr
     let segment = segment.expect("the segment exists");
     let mut reader = RecordReader::new(file, id, PAGE_LEN as u64);
     while let Ok(Some((extent, payload))) = reader.next_record(segment.len() as u64) {
-        let (mut payload, mut record) = (payload.to_vec(), BytesMut::new());
+        let mut payload = payload.to_vec();
+        let mut record = BytesMut::new();
         change(&mut payload);
         id.encode_record(extent.position, &mut record, |out| out.extend(payload));
         segment[extent.position as usize..][..record.len()].copy_from_slice(&record);

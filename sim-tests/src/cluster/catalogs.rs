@@ -98,7 +98,8 @@ impl Catalogs {
     pub(super) fn add_hosts(&self, mut simulation: Simulation, config: &Config) -> Simulation {
         let hosts = self.0.borrow().hosts.len();
         for host in 0..hosts {
-            let (catalogs, config) = (self.clone(), config.clone());
+            let catalogs = self.clone();
+            let config = config.clone();
             simulation = simulation.service_with(
                 &name(host),
                 move |builder| builder.with_discovery(config.clone()),
@@ -242,7 +243,8 @@ impl Catalogs {
                     Some(before)
                         if before.removal == Removal::Departed && is_remembered(&before) =>
                     {
-                        let (host, id) = (name(*host), entry.id());
+                        let host = name(*host);
+                        let id = entry.id();
                         return Err(format!(
                             "{host} rediscovered {id} after receiving its departure"
                         ));

@@ -124,10 +124,8 @@ impl Scenario for Clocks {
         let generated = vec![format!("{plan:?}")];
         let config = Config::builder().with_purge_after(PURGE_AFTER).build();
         let config = config.expect("`PURGE_AFTER` is valid");
-        let (catalogs, findings) = (
-            Catalogs::new(hosts, config.purge_after),
-            Findings::default(),
-        );
+        let catalogs = Catalogs::new(hosts, config.purge_after);
+        let findings = Findings::default();
         let limit =
             STARTUP_TIMEOUT + SKEW_DURATION_MAX + CORRECTION_PERIOD + DOWN_MAX + STABLE_PERIOD;
         // Hosts retain their keys, so that a restarted node has to replace the entry of its
@@ -138,8 +136,9 @@ impl Scenario for Clocks {
         let simulation = catalogs.add_hosts(simulation, &config);
         let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (plan, catalogs, findings) =
-                (plan.clone(), catalogs.clone(), script_findings.clone());
+            let plan = plan.clone();
+            let catalogs = catalogs.clone();
+            let findings = script_findings.clone();
             async move {
                 let run = ClocksRun {
                     hosts,

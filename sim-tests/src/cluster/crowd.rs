@@ -66,7 +66,8 @@ impl Scenario for Crowd {
         let hosts = options.nodes(HOSTS) as usize - 1;
         let load = random_load(&Streams::new(seed));
         let findings = Findings::default();
-        let (done, dropped) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
+        let done = Rc::new(Cell::new(0));
+        let dropped = Rc::new(Cell::new(0));
         let simulation = Simulation::new(seed).duration(LIMIT * 2);
         // The last host also runs the consumer that never reads.
         let stopped = simulation.peer_id(&name(hosts));
@@ -83,8 +84,9 @@ impl Scenario for Crowd {
         }
         let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (done, dropped, findings) =
-                (done.clone(), dropped.clone(), script_findings.clone());
+            let done = done.clone();
+            let dropped = dropped.clone();
+            let findings = script_findings.clone();
             async move {
                 let result = script(&control, &done, &dropped).await;
                 findings.measure(format!(

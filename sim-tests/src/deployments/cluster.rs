@@ -128,7 +128,8 @@ impl DeploymentChecker {
     ) -> Result<T, String> {
         let result = Rc::new(RefCell::new(None));
         if let Some(process) = self.board.get().processes.get(host) {
-            let (network, map) = (process.network.clone(), process.maps[group].clone());
+            let network = process.network.clone();
+            let map = process.maps[group].clone();
             let result = result.clone();
             let job = async move { *result.borrow_mut() = Some(job(network, map).await) };
             let _ = process.jobs.send(Box::pin(job));
@@ -194,7 +195,8 @@ impl DeploymentChecker {
         };
         let mut limits: Vec<_> = groups.clone().map(limit).collect();
         let mut measured = vec![Measurement::default(); limits.len()];
-        let (began, mut first_key) = (self.now(), self.board.get().next_key);
+        let began = self.now();
+        let mut first_key = self.board.get().next_key;
         let mut deadline = began + memory.outage.max(durable.outage) + self.setup.join_limit();
         let remedies = limits.iter().filter_map(|limit| limit.remedy);
         deadline += remedies
@@ -238,7 +240,8 @@ impl DeploymentChecker {
         }
         self.board.get().winners = None;
         for group in groups {
-            let (limit, outage) = (limits[group].outage, self.outage(group, limits[group].from));
+            let limit = limits[group].outage;
+            let outage = self.outage(group, limits[group].from);
             measured[group].outage = outage;
             if outage > limit + self.setup.write_interval {
                 let name = self.name(group);
@@ -268,7 +271,8 @@ impl DeploymentChecker {
 
     /// Checks that the durable `group` has not been recovered without an operator.
     fn check_recoveries(&self, group: usize) -> Result<(), String> {
-        let (name, board) = (self.name(group), self.board.get());
+        let name = self.name(group);
+        let board = self.board.get();
         let processes = board.processes.values();
         for change in processes.flat_map(|it| it.maps[group].take_generation_changes()) {
             if let GenerationChangeCause::LostQuorum { is_proved, .. } = change.cause
@@ -282,7 +286,8 @@ impl DeploymentChecker {
 
     /// Counts and forgets the lost writes.
     fn count_lost(&self, group: usize) -> Result<usize, String> {
-        let (name, replicas) = (self.name(group), self.shop.replicas());
+        let name = self.name(group);
+        let replicas = self.shop.replicas();
         let board = &mut *self.board.get();
         let processes = replicas.iter().map(|host| &board.processes[host]);
         let writes = &mut board.groups[group].acknowledged;
@@ -292,7 +297,8 @@ impl DeploymentChecker {
             .filter_map(|it| writes.get(&it.latest[group]?));
         let until = latest.map(|write| write.began).min().unwrap_or_default();
         let maps: Vec<_> = processes.map(|process| &process.maps[group]).collect();
-        let (total, mut forbidden) = (writes.len(), Vec::new());
+        let total = writes.len();
+        let mut forbidden = Vec::new();
         let winner = board
             .winners
             .as_ref()
@@ -319,7 +325,8 @@ impl DeploymentChecker {
 
     /// Returns the longest time without an acknowledged write to `group` since `from`.
     pub(super) fn outage(&self, group: usize, from: Duration) -> Duration {
-        let (board, mut previous) = (self.board.get(), from);
+        let board = self.board.get();
+        let mut previous = from;
         let times = board.groups[group].times.iter().filter(|at| **at >= from);
         let gap = |at: Duration| at - std::mem::replace(&mut previous, at);
         times
@@ -346,7 +353,8 @@ impl DeploymentChecker {
             let _ = write!(text, "\n  {}", self.name(group));
             for (host, status) in self.statuses(group) {
                 let generation = status.generation.map(|it| format!("{:.8}", it.to_string()));
-                let (role, voters) = (status.role, status.voters.len());
+                let role = status.role;
+                let voters = status.voters.len();
                 let _ = write!(
                     text,
                     "\n    {host}: {role:?}, {voters} voters, {generation:?}"

@@ -75,7 +75,8 @@ impl DeploymentChecker {
     /// # Errors
     /// Fails if the operation does not complete or exceeds a limit.
     pub async fn perform(&self, operation: &Operation) -> Result<Vec<Measurement>, String> {
-        let (shop, setup) = (&self.shop, self.setup());
+        let shop = &self.shop;
+        let setup = self.setup();
         if let Operation::Evict(..)
         | Operation::Crash(..)
         | Operation::CrashLoop { .. }
@@ -85,7 +86,8 @@ impl DeploymentChecker {
         {
             self.wait_for_shrink().await?;
         }
-        let (planned, failover) = (self.limit(PLANNED), self.limit(FAILOVER));
+        let planned = self.limit(PLANNED);
+        let failover = self.limit(FAILOVER);
         let stuck = |error| format!("{error}{}", self.describe());
         let limits = match operation {
             Operation::FirstStart => {
@@ -223,14 +225,16 @@ impl DeploymentChecker {
     }
 
     async fn crash(&self, victims: &[String], downtime: Duration, loses_disks: bool) -> Limits {
-        let (setup, failover) = (self.setup(), self.limit(FAILOVER));
+        let setup = self.setup();
+        let failover = self.limit(FAILOVER);
         let are_all = victims.len() == self.shop.replicas().len();
         // If all replicas are ready, any one of them may crash.
         let loses_quorum = |is_durable| {
             let groups = self.groups(is_durable);
             victims.len() > 1 && groups.iter().any(|it| self.may_lose_quorum(*it, victims))
         };
-        let (stops_memory, stops_durable) = (loses_quorum(false), loses_quorum(true));
+        let stops_memory = loses_quorum(false);
+        let stops_durable = loses_quorum(true);
         for (is_durable, is_lost) in [(false, stops_memory), (true, stops_durable && loses_disks)] {
             for group in self.groups(is_durable).into_iter().filter(|_| is_lost) {
                 self.permit_loss(group, victims);
@@ -310,7 +314,8 @@ impl DeploymentChecker {
     }
 
     async fn leave_while_one_is_down(&self) -> Result<Limits, String> {
-        let (replicas, failover) = (self.shop.replicas(), self.limit(FAILOVER));
+        let replicas = self.shop.replicas();
+        let failover = self.limit(FAILOVER);
         let (down, others) = replicas.split_first().ok_or("no replica is running")?;
         self.shop.kill(down.as_str());
         self.sleep(FAILOVER).await;

@@ -28,9 +28,11 @@ impl DeploymentChecker {
     /// # Errors
     /// Fails if the group is unavailable.
     pub async fn back_up(&self, group: usize) -> Result<(), String> {
-        let (host, began) = (&self.shop.replicas()[0], self.now());
+        let host = &self.shop.replicas()[0];
+        let began = self.now();
         let backup = self.on(host, group, async move |network, _| {
-            let (mut backup, id) = (Vec::new(), id(&network, group)?);
+            let mut backup = Vec::new();
+            let id = id(&network, group)?;
             let taken = network.admin().backup(id, &mut backup).await;
             taken.map(|_| backup).map_err(|error| error.to_string())
         });
@@ -117,7 +119,8 @@ impl DeploymentChecker {
 }
 
 fn id(network: &Network, group: usize) -> Result<GroupId, String> {
-    let (groups, name) = (network.metrics().read().groups, group_name(group));
+    let groups = network.metrics().read().groups;
+    let name = group_name(group);
     let found = groups.iter().find(|it| *it.name == name);
     found
         .map(|it| it.group)

@@ -108,7 +108,8 @@ impl DeploymentSetup {
         F: Future<Output = ()> + 'static,
     {
         let board = DeploymentBoard::new(self.groups.len());
-        let (setup, shared) = (self.clone(), board.clone());
+        let setup = self.clone();
+        let shared = board.clone();
         let app = Deployment::new(APP, move |network, replica| {
             app::run(network, replica, setup.clone(), shared.clone())
         });
@@ -158,7 +159,8 @@ impl DeploymentSetup {
         if self.publishes_only_ready {
             deployment = deployment.publish_only_ready();
         }
-        let (has_names, skips_wait) = (self.has_names, self.skips_wait);
+        let has_names = self.has_names;
+        let skips_wait = self.skips_wait;
         deployment
             .configure(move |mut builder, _| {
                 if !has_names {

@@ -122,7 +122,8 @@ impl Scenario for Late {
         }
         let script_findings = findings.clone();
         let simulation = simulation.script(move |control| {
-            let (shared, findings) = (shared.clone(), script_findings.clone());
+            let shared = shared.clone();
+            let findings = script_findings.clone();
             async move {
                 let result = script(&control, &shared, &findings, entries, catch_up_timeout).await;
                 findings.conclude(result);
@@ -182,7 +183,8 @@ async fn script(
     phase(LatePhase::Measuring);
     control.sleep(BASELINE_PERIOD).await;
     phase(LatePhase::Late);
-    let (begun, behind) = (control.elapsed(), shared.measured.borrow().committed);
+    let begun = control.elapsed();
+    let behind = shared.measured.borrow().committed;
     let is_over = || {
         let measured = shared.measured.borrow();
         // Writes continue, so the late node always trails slightly. Allow a lag of 50 entries,
@@ -198,11 +200,11 @@ async fn script(
     if let Some(failure) = measured.failure.take() {
         return Err(failure);
     }
-    let (before, since) = (
-        Latencies::of(&mut measured.before),
-        Latencies::of(&mut measured.since),
-    );
-    let (late, committed, waiting) = (measured.late, measured.committed, measured.waiting);
+    let before = Latencies::of(&mut measured.before);
+    let since = Latencies::of(&mut measured.since);
+    let late = measured.late;
+    let committed = measured.committed;
+    let waiting = measured.waiting;
     findings.measure(format!(
         "{behind} entries behind, caught up in {took:?} and {} further entries; commit latency \
          before {before:?}, during {since:?}; at most {waiting} bytes queued",
@@ -278,7 +280,8 @@ async fn run_host(host: usize, network: Network, shared: LateRun) -> AppResult {
 /// Executes commands sequentially and records their latencies.
 async fn write(group: &Group<Counter>, shared: &LateRun) {
     loop {
-        let (phase, begun) = (shared.measured.borrow().phase, Instant::now());
+        let phase = shared.measured.borrow().phase;
+        let begun = Instant::now();
         let result = group.execute(()).await;
         let took = begun.elapsed();
         let mut measured = shared.measured.borrow_mut();

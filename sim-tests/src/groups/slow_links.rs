@@ -210,7 +210,8 @@ impl SlowLinksRun {
                 .sleep(between(rng, Duration::ZERO, 6 * SECOND))
                 .await;
             // Each round occupies a link for up to 7 s, which is far beyond the election timeout.
-            let (first, writers) = (below(rng, 3) as usize, 1 + below(rng, 3));
+            let first = below(rng, 3) as usize;
+            let writers = 1 + below(rng, 3);
             for host in (first..).take(writers as usize) {
                 let bytes = bandwidth * (3 + below(rng, 5)) / writers;
                 self.start_burst(rng, host % HOSTS.len(), bytes);

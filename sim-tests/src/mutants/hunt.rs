@@ -401,7 +401,8 @@ pub fn mutants(
         &hunts,
         arguments.jobs,
         |number| {
-            let (mutant, start) = ((number / starts) as usize, number % starts);
+            let mutant = (number / starts) as usize;
+            let start = number % starts;
             let SelectedMutant {
                 mutant: breaks,
                 scenario,
@@ -422,7 +423,8 @@ pub fn mutants(
                 ),
                 None => format!("NOT detected by {} seeds of {scenario}", hunt.seeds),
             };
-            let (name, seconds) = (name(mutant), hunt.cpu_time.as_secs_f64());
+            let name = name(mutant);
+            let seconds = hunt.cpu_time.as_secs_f64();
             let shrinking = match arguments.shrink {
                 true => format!(
                     ", including {:.1} s of shrinking",
@@ -490,7 +492,8 @@ fn hunt(
         ..Options::default()
     };
     let stopwatch = Stopwatch::start();
-    let (mut seeds, mut shrinking) = (0, Duration::ZERO);
+    let mut seeds = 0;
+    let mut shrinking = Duration::ZERO;
     loop {
         let seed = start * SEED_STRIDE + seeds;
         seeds += 1;
@@ -501,10 +504,8 @@ fn hunt(
         let cause = if mutant == Mutant::DefaultHashedOrder {
             // This mutant violates only determinism, so two runs of the same seed are compared.
             // `run_seed` would derive the order of hash maps from the seed.
-            let (first, second) = (
-                scenario.run(seed, &options).trace.hash(),
-                scenario.run(seed, &options).trace.hash(),
-            );
+            let first = scenario.run(seed, &options).trace.hash();
+            let second = scenario.run(seed, &options).trace.hash();
             (first != second).then(|| "the same seed produced two different traces".to_owned())
         } else {
             match run_seed(scenario, seed, &options).failure {
@@ -559,7 +560,8 @@ fn unmutated_passes(
 ) -> io::Result<bool> {
     let detecting: BTreeSet<u64> = found.iter().map(|hunt| hunt.last_seed()).collect();
     let detecting = Vec::from_iter(detecting);
-    let (seeds, mut failures) = (detecting.len() as u64, 0);
+    let seeds = detecting.len() as u64;
+    let mut failures = 0;
     for_each_seed(
         &Seeds::up_to(seeds),
         arguments.jobs,

@@ -43,7 +43,8 @@ impl HashingSink {
         // Hash the byte count too, so that trailing zero bytes are distinguished from unused bytes.
         self.hasher.write_u64(self.word);
         self.hasher.write_u32(self.filled);
-        (self.word, self.filled) = (0, 0);
+        self.word = 0;
+        self.filled = 0;
     }
 }
 

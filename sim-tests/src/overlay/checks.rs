@@ -104,7 +104,8 @@ pub(super) fn check_connectivity(world: &Overlay) -> Result<(), String> {
         .filter_map(|(node, id, _)| Some((node, id, world.machine(node)?)))
         .collect();
     let mut unreached: BTreeSet<_> = machines.iter().map(|(node, ..)| *node).collect();
-    let (least, most) = (usize::from(machines.len() > 1), ACTIVE_MAX);
+    let least = usize::from(machines.len() > 1);
+    let most = ACTIVE_MAX;
     for (node, _, machine) in &machines {
         let neighbours = machine.neighbours().len();
         if !(least..=most).contains(&neighbours) {
@@ -132,7 +133,8 @@ pub(super) fn check_connectivity(world: &Overlay) -> Result<(), String> {
     if unreached.is_empty() {
         return Ok(());
     }
-    let (disconnected, all) = (unreached.len(), machines.len());
+    let disconnected = unreached.len();
+    let all = machines.len();
     Err(format!(
         "{disconnected} of {all} nodes are disconnected from the overlay: {unreached:?}"
     ))

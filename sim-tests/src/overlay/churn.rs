@@ -122,7 +122,9 @@ fn await_convergence(
     let faults_ended = world.now();
     // The times since which the catalogs have agreed and the overlay has been connected or
     // disconnected.
-    let (mut agreed, mut connected, mut disconnected) = (None, None, None);
+    let mut agreed = None;
+    let mut connected = None;
+    let mut disconnected = None;
     loop {
         let now = world.now();
         let is_late = now > faults_ended + limit;
@@ -140,7 +142,10 @@ fn await_convergence(
             (Err(_), _) => agreed = None,
         }
         match check_connectivity(world) {
-            Ok(()) => (connected, disconnected) = (connected.or(Some(now)), None),
+            Ok(()) => {
+                connected = connected.or(Some(now));
+                disconnected = None;
+            }
             Err(cause) => {
                 let since = *disconnected.get_or_insert(now);
                 // A brief disconnection is permitted. A node's only neighbour can evict it at any

@@ -167,7 +167,8 @@ impl Environment<Node> for OverlayEnvironment {
     fn start(&mut self, node: NodeIndex, _: u32, ctx: &mut OverlayContext) -> Node {
         let streams = ctx.streams_of(node);
         let incarnation = Incarnation::from_rng(&mut streams.stream("incarnation"));
-        let (now, wall) = (ctx.monotonic(node), ctx.wall(node));
+        let now = ctx.monotonic(node);
+        let wall = ctx.wall(node);
         let bootstrap = self.bootstrap_of(node);
         let member = self.members.member_mut(node);
         if member.started.is_some_and(|started| wall < started) {
@@ -231,7 +232,8 @@ impl Environment<Node> for OverlayEnvironment {
     }
 
     fn event(&mut self, event: OverlayEvent, ctx: &mut OverlayContext) {
-        let (members, coverage) = (&self.members, &mut self.coverage);
+        let members = &self.members;
+        let coverage = &mut self.coverage;
         let (node, input) = match event {
             OverlayEvent::Gossip(event) => {
                 let Some((node, input)) = self.gossip.links.handle(event, ctx) else {

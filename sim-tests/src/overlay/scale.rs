@@ -277,7 +277,8 @@ fn join_knowing_most(
     let elapsed = world.now().since(joined);
     world.run_until(joined + PROPAGATION_TIMEOUT);
     let meter = &world.environment().meter;
-    let (bytes, messages) = (meter.sync_bytes, meter.messages);
+    let bytes = meter.sync_bytes;
+    let messages = meter.messages;
     measured.push(format!(
         "a node that knew all but {UNKNOWN} entries joined in {elapsed:?}, \
          with {bytes} bytes in {messages} messages of synchronisation"

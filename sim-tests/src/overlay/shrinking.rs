@@ -12,7 +12,8 @@ pub(super) fn retain_allowed<T>(
     options: &Options,
     subject: impl Fn(&T) -> Option<NodeIndex>,
 ) -> Vec<OperationId> {
-    let (mut retained, mut number) = (Vec::new(), 0);
+    let mut retained = Vec::new();
+    let mut number = 0;
     steps.retain(|step| {
         let Some(host) = subject(step) else {
             return true;

@@ -162,7 +162,8 @@ impl Absence {
         let node = self.node;
         let back = world.now() + self.downtime;
         if self.is_graceful {
-            let (request, command) = (RequestId(1), Command::Leave);
+            let request = RequestId(1);
+            let command = Command::Leave;
             world.input(node, Input::Request { request, command });
             world.run_until(world.now() + EXIT_DELAY);
             world.apply(Fault::Crash(node));

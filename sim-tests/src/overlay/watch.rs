@@ -62,9 +62,11 @@ impl PeerViews {
         let Message::Gossip { records } = message else {
             return;
         };
-        let (departures, purge_after) = (&mut self.departures[node.0 as usize], self.purge_after);
+        let departures = &mut self.departures[node.0 as usize];
+        let purge_after = self.purge_after;
         for record in records {
-            let (entry, age) = (&record.entry, Duration::from_millis(record.age_ms.into()));
+            let entry = &record.entry;
+            let age = Duration::from_millis(record.age_ms.into());
             if entry.is_departed() && age < purge_after {
                 let known = departures.entry(*entry.id()).or_default();
                 *known = (entry.version(), now + (purge_after - age)).max(*known);
@@ -99,7 +101,8 @@ impl PeerViews {
         coverage: &mut Coverage,
     ) {
         let view = &mut self.nodes[node.0 as usize];
-        let (incarnation, version) = (*entry.incarnation(), entry.version());
+        let incarnation = *entry.incarnation();
+        let version = entry.version();
         let departed = self.departures[node.0 as usize].get(entry.id());
         assert!(
             departed.is_none_or(|(departed, until)| version > *departed || now > *until),

@@ -173,7 +173,8 @@ fn check_recovery(
         .stream("history")
         .next_u64()
         .is_multiple_of(CROSS_CHECK_EVERY);
-    let (ledger, successors) = (&environment.harness.ledger, &environment.successors);
+    let ledger = &environment.harness.ledger;
+    let successors = &environment.successors;
     successors.note_losses(ledger, &mut environment.coverage);
     history::check(&environment.clients, ledger, successors, cross_check)
 }

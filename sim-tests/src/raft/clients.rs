@@ -215,7 +215,8 @@ impl RaftClients {
         harness: &mut Harness,
         ctx: &mut RaftContext,
     ) {
-        let (workload, nodes) = (self.workload, self.clients.len() as u32);
+        let workload = self.workload;
+        let nodes = self.clients.len() as u32;
         let client = &mut self.clients[node.0 as usize];
         if chance(&mut client.rng, workload.cancel_ppm) && !client.pending.is_empty() {
             let slot = below(&mut client.rng, client.pending.len() as u64) as usize;
@@ -236,7 +237,8 @@ impl RaftClients {
         if is_administered && leads {
             // The chosen voter may be alive. This models an operator who removes a voter that is
             // merely unreachable.
-            let (is_removal, wanted) = (client.acts.is_multiple_of(2), client.acts / 2);
+            let is_removal = client.acts.is_multiple_of(2);
+            let wanted = client.acts / 2;
             let wanted = NodeIndex(wanted % nodes);
             let input = match is_removal {
                 true => Input::Remove(peer(wanted)),

@@ -516,7 +516,8 @@ impl RaftCluster {
     }
 
     fn crashed(&mut self, node: NodeIndex) {
-        let (number, peer) = (node.0 as usize, peers::peer(node));
+        let number = node.0 as usize;
+        let peer = peers::peer(node);
         let disk = &self.harness.node(&peer).disk;
         let surviving_writes = self.devices[number].crash(disk);
         if disk.unsynced() > 0 {
@@ -584,11 +585,13 @@ impl Environment<MemberDriver> for RaftCluster {
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
                     let stopped = self.node(node).is_stopped();
-                    let (now, coverage) = (ctx.now(), &mut self.coverage);
+                    let now = ctx.now();
+                    let coverage = &mut self.coverage;
                     let clients = &mut self.clients;
                     clients.completed(node, call, &outcome, stopped, now, coverage);
                     if let Outcome::Applied(version, _) = &outcome {
-                        let (ledger, successors) = (&self.harness.ledger, &self.successors);
+                        let ledger = &self.harness.ledger;
+                        let successors = &self.successors;
                         ledger.check_late_acknowledgement(version, || {
                             successors.have_inherited(version, ledger)
                         });

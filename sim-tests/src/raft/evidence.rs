@@ -67,7 +67,8 @@ impl Evidence {
                 let leading = Some((from, append.term));
                 if leading != self.leading {
                     self.leading = leading;
-                    (self.round, self.round_before) = (0, 0);
+                    self.round = 0;
+                    self.round_before = 0;
                 }
                 self.round = self.round.max(append.round);
             }

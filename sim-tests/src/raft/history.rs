@@ -152,7 +152,8 @@ fn check_log_order(
         let Some(before) = furthest.filter(|before| *before > rank) else {
             continue;
         };
-        let (before, access) = (order[before], order[rank]);
+        let before = order[before];
+        let access = order[rank];
         // Reads of the same state may be in any order.
         if before.index > access.index || access.change.is_some() {
             return Err(format!("{access:?} was called after {before:?} had ended"));

@@ -114,7 +114,8 @@ impl BondedNetwork {
 
     /// Returns the index of a pair of nodes, and the side of `node` in that pair.
     fn slot(&self, node: NodeIndex, other: NodeIndex) -> (usize, usize) {
-        let (low, high) = (node.min(other), node.max(other));
+        let low = node.min(other);
+        let high = node.max(other);
         let slot = low.0 * self.nodes + high.0;
         (slot as usize, usize::from(node > other))
     }

@@ -251,7 +251,8 @@ impl RaftPlan {
                 faults
             },
         );
-        let (unit, links) = (self.setup.config.election_timeout, self.faults.links);
+        let unit = self.setup.config.election_timeout;
+        let links = self.faults.links;
         each(
             "fault/slow path",
             self.trials.slow_paths,

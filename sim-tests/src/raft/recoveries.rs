@@ -37,7 +37,8 @@ impl RecoveredOrigin {
     /// Derives the inherited state from the creator's `state`. The creator may have applied more
     /// commands since the recovery, so this undoes all effects from position `seen` on.
     fn record_inherited(&mut self, state: &Registers, seen: usize) {
-        let (mut values, mut clients) = (state.values().clone(), state.clients().clone());
+        let mut values = state.values().clone();
+        let mut clients = state.clients().clone();
         let effects = state.effects();
         let new_effects = effects[seen.min(effects.len())..].iter().rev();
         for effect in new_effects.filter(|effect| effect.index > self.at.index) {

@@ -169,7 +169,8 @@ fn survivors(sim: &RaftSim, broken: &BTreeSet<NodeIndex>) -> Vec<LiveGeneration>
                 })
             };
             let promoted = broken.iter().filter(is_other).count();
-            let (old, new) = (configuration.old_voters(), configuration.new_voters());
+            let old = configuration.old_voters();
+            let new = configuration.new_voters();
             2 * old.clone().filter(is_alive).count() > old.count() + promoted
                 && 2 * new.clone().filter(is_alive).count() > new.count() + promoted
         };
@@ -627,7 +628,8 @@ impl Deadline {
             self.least_to_copy = u64::MAX;
         }
         if (1..self.least_to_copy).contains(&to_copy) {
-            (self.least_to_copy, self.at) = (to_copy, sim.now() + self.limit);
+            self.least_to_copy = to_copy;
+            self.at = sim.now() + self.limit;
         }
         sim.now() >= self.at
     }

@@ -255,7 +255,8 @@ fn check_write_and_read(
     disconnected: &[(NodeIndex, NodeIndex)],
 ) -> Result<(), String> {
     let by = sim.now() + limit;
-    let (mut call, mut read) = (write(sim, node), request_read(sim, node));
+    let mut call = write(sim, node);
+    let mut read = request_read(sim, node);
     loop {
         let clients = &sim.environment().clients;
         let end = clients.calls[call.0 as usize].end;

@@ -73,7 +73,8 @@ impl RaftCluster {
         self.harness.begin_check(machine);
         let host = self.harness.node(&peer(node));
         if let Some((generation, state)) = status.generation.zip(host.state(machine)) {
-            let (state, seen) = (state.downcast::<Registers>(), host.seen.effects);
+            let state = state.downcast::<Registers>();
+            let seen = host.seen.effects;
             self.successors
                 .observe_start(&generation, node, state, seen);
         }
@@ -89,7 +90,8 @@ impl RaftCluster {
             let state = self.harness.node(&peer(node)).state(machine);
             let state = state.expect("a read needs the state");
             let value = |key| state.downcast::<Registers>().value(key);
-            let (leads, coverage) = (status.role == Role::Leader, &mut self.coverage);
+            let leads = status.role == Role::Leader;
+            let coverage = &mut self.coverage;
             self.clients
                 .read_ready((node, read), version, value, leads, now, coverage);
         }

@@ -348,7 +348,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
         let Some(machine) = &mut node.machine else {
             return;
         };
-        let (now, context) = (status.clock.monotonic(self.context.now), &mut self.context);
+        let now = status.clock.monotonic(self.context.now);
+        let context = &mut self.context;
         self.step_limiter.count(context.now, Some(index), || {
             format!("an input of {index}: {}", E::describe(&input))
         });
@@ -424,10 +425,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
             return;
         }
         let status = &self.context.nodes[index.0 as usize];
-        let (at, boot) = (
-            status.clock.when(deadline).max(self.context.now),
-            status.boot,
-        );
+        let at = status.clock.when(deadline).max(self.context.now);
+        let boot = status.boot;
         let node = &mut self.nodes[index.0 as usize];
         // Queue a wake-up only if the deadline has moved earlier. If it was postponed, which is the
         // common case, the existing wake-up fires early and reschedules itself.
@@ -438,7 +437,8 @@ impl<M: Machine, E: Environment<M>> EventLoop<M, E> {
     }
 
     fn inject(&mut self, fault: Fault) {
-        let (now, context) = (self.context.now, &mut self.context);
+        let now = self.context.now;
+        let context = &mut self.context;
         context.faults.apply(&fault);
         let text = fault.to_string();
         context.trace.record(

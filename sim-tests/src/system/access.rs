@@ -60,7 +60,8 @@ impl Access {
         if self.leeway.is_none() {
             return Ok(());
         }
-        let (clock, local) = (network.clock(), network.local().id());
+        let clock = network.clock();
+        let local = network.local().id();
         let fetch = move || {
             let token = JwtTicketBuilder::new(signing_key()).issued_at(clock.wall());
             let ticket = token.expires_in(TICKET_LIFETIME).build(&local);

@@ -506,7 +506,8 @@ impl Contract {
     /// Returns whether the failed servers may leave a group without a quorum. The servers that were
     /// removed cleanly do not count.
     fn exceeds_tolerance(&self) -> bool {
-        let (mut members, mut failed) = ([0; ZONES], [0; ZONES]);
+        let mut members = [0; ZONES];
+        let mut failed = [0; ZONES];
         for (host, server) in self.servers.iter().filter(|it| !it.1.has_retired_cleanly()) {
             members[zone_of(*host)] += usize::from(server.has_joined);
             failed[zone_of(*host)] += usize::from(server.has_failed());

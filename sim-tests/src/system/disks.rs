@@ -87,10 +87,8 @@ impl DiskWorkload {
     }
 
     fn begin(&self, control: &Control, name: &str, fault: DiskFault) {
-        let (disk, host) = (
-            control.disk(name),
-            server_index(name).expect("it is a server"),
-        );
+        let disk = control.disk(name);
+        let host = server_index(name).expect("it is a server");
         let faults = DiskFaults::default();
         match fault {
             DiskFault::Damage(prefix, damage, _) => {
@@ -116,10 +114,8 @@ impl DiskWorkload {
     }
 
     fn end(&self, control: &Control, name: &str) {
-        let (disk, host) = (
-            control.disk(name),
-            server_index(name).expect("it is a server"),
-        );
+        let disk = control.disk(name);
+        let host = server_index(name).expect("it is a server");
         disk.set_faults(DiskFaults::default());
         disk.set_out_of_descriptors(false);
         disk.set_full(false);
@@ -183,10 +179,8 @@ impl Workload for DiskWorkload {
             if !chance(rng, 150_000) {
                 victims = vec![pick(rng, &victims)];
             }
-            let (fault, lasts) = (
-                DiskFault::random(rng),
-                between(rng, SECOND / 10, FAILURE_MAX),
-            );
+            let fault = DiskFault::random(rng);
+            let lasts = between(rng, SECOND / 10, FAILURE_MAX);
             let description = format!("{fault:?} on {victims:?} for {lasts:.1?}");
             if control.elapsed() >= until || !operation_enabled(description) {
                 continue;

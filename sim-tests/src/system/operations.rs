@@ -223,7 +223,8 @@ impl Workload for DeploymentOperations {
     }
 
     async fn healed(&self, control: &Control) -> AppResult {
-        let (run, servers) = (&self.0, control.deployment(SERVERS));
+        let run = &self.0;
+        let servers = control.deployment(SERVERS);
         let patience = control.elapsed() + OPERATOR_DELAY;
         let is_over = || run.contract().is_settled() || control.elapsed() >= patience;
         control.wait_until(is_over).await;

@@ -108,7 +108,8 @@ impl SystemSetup {
         if has_outage || (features.contains(&Feature::Streams) && !is_expensive && !has_burst) {
             features.push(Feature::FirstMessages);
         }
-        let (has_zones, lists_servers) = (chance(rng, 200_000), chance(rng, 400_000));
+        let has_zones = chance(rng, 200_000);
+        let lists_servers = chance(rng, 400_000);
         let replicas = replicas.unwrap_or(match has_zones {
             // Full disks for minutes and large values are expensive to simulate.
             _ if is_expensive || has_burst || has_outage => pick(rng, &[3, 3, 4]),

@@ -84,7 +84,8 @@ pub async fn dropping_all_handles_closes_the_connection(world: TransportEnv) {
         a_to_b,
         b_to_a,
     } = ConnectedPair::start(&world).await;
-    let (first, second) = (Arc::clone(&b_to_a), b_to_a);
+    let first = Arc::clone(&b_to_a);
+    let second = b_to_a;
     drop(first);
     assert_eq!(a_to_b.close_reason(), None);
     drop(second);

@@ -46,10 +46,8 @@ pub async fn keying_material_is_unique_to_the_connection(world: TransportEnv) {
 
 /// A dial fails with `WrongPeer` if a different peer answers.
 pub async fn dial_rejects_wrong_peer(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let other_peer = SecretKey::from("c").peer_id();
     let dial = a
         .endpoint
@@ -69,10 +67,8 @@ pub async fn dial_rejects_wrong_peer(world: TransportEnv) {
 
 /// A dial without an expected peer id reports the id of the peer that answered.
 pub async fn dial_without_peer_id_reports_the_peer(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let dial = a.endpoint.dial(None, b.endpoint.addresses(), ECHO);
     let both = a.within("the dial", join(dial, b.endpoint.accept()));
     let (dialled, accepted) = both.await;
@@ -82,10 +78,8 @@ pub async fn dial_without_peer_id_reports_the_peer(world: TransportEnv) {
 
 /// A dial with a protocol that the peer does not support fails with a distinct error.
 pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let refused = a.within("the dial", a.dial(&b, UNKNOWN));
     // The acceptor only performs handshakes while `accept` is being polled.
     let refused = smalti_core::select! {
@@ -104,10 +98,8 @@ pub async fn an_unknown_protocol_is_refused_and_others_are_served(world: Transpo
 /// A dial to an address without a listener fails and reports the addresses that were tried.
 pub async fn dial_to_dead_address_fails(world: TransportEnv) {
     let a = TestEndpoint::start(&world, "a").await;
-    let (peer, addresses) = (
-        Some(SecretKey::from("b").peer_id()),
-        vec![world.dead_address],
-    );
+    let peer = Some(SecretKey::from("b").peer_id());
+    let addresses = vec![world.dead_address];
     let started = a.runtime.now();
     let dial = a.endpoint.dial(peer, addresses.clone(), ECHO);
     let result = a.within("the dial", dial).await;
@@ -130,10 +122,8 @@ pub async fn dial_without_addresses_fails_immediately(world: TransportEnv) {
 /// Dead addresses and addresses of other nodes do not prevent a dial from reaching the correct
 /// address.
 pub async fn a_dial_finds_the_one_address_that_answers(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let other = TestEndpoint::start(&world, "c").await;
     let mut addresses = vec![world.dead_address];
     addresses.extend(other.endpoint.addresses());
@@ -162,10 +152,8 @@ pub async fn many_protocols_share_one_socket(world: TransportEnv) {
 
 /// Simultaneous dials create two connections. A higher layer decides which one to retain.
 pub async fn simultaneous_dials_both_succeed(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let dials = join(a.connect(&b, ECHO), b.connect(&a, ECHO));
     let ((first, _held), (second, _too)) = a.within("the dials", dials).await;
     assert_eq!(first.peer(), b.key.peer_id());
@@ -197,10 +185,8 @@ pub async fn concurrent_dials_are_all_accepted(world: TransportEnv) {
 
 /// `accept` is cancel safe, even during a handshake.
 pub async fn an_abandoned_accept_loses_no_connection(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let mut dial = pin!(a.within("the dial", a.dial(&b, ECHO)));
     let mut accepted = None;
     let dialled = loop {
@@ -251,10 +237,8 @@ pub async fn datagrams_arrive_intact_and_oversized_ones_are_rejected(world: Tran
 
 /// The addresses that an endpoint reports can be dialled by other nodes.
 pub async fn addresses_are_dialable_and_stable(world: TransportEnv) {
-    let (a, b) = (
-        TestEndpoint::start(&world, "a").await,
-        TestEndpoint::start(&world, "b").await,
-    );
+    let a = TestEndpoint::start(&world, "a").await;
+    let b = TestEndpoint::start(&world, "b").await;
     let addresses = b.endpoint.addresses();
     assert!(!addresses.is_empty());
     for address in &addresses {
@@ -281,7 +265,8 @@ pub async fn the_clock_runs_and_wakes(world: TransportEnv) {
 
 /// No seed is returned twice.
 pub async fn seeds_differ(world: TransportEnv) {
-    let (a, b) = ((world.runtime)(), (world.runtime)());
+    let a = (world.runtime)();
+    let b = (world.runtime)();
     let seeds = [a.seed("x"), a.seed("x"), a.seed("y"), b.seed("x")];
     for (i, seed) in seeds.iter().enumerate() {
         assert!(!seeds[..i].contains(seed));

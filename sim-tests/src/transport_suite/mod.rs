@@ -131,7 +131,8 @@ impl TestEndpoint {
     }
 
     async fn dial(&self, to: &Self, protocol: Alpn) -> Result<Arc<dyn Connection>, DialError> {
-        let (peer, addresses) = (to.key.peer_id(), to.endpoint.addresses());
+        let peer = to.key.peer_id();
+        let addresses = to.endpoint.addresses();
         self.endpoint.dial(Some(peer), addresses, protocol).await
     }
 
@@ -165,10 +166,8 @@ struct ConnectedPair {
 
 impl ConnectedPair {
     async fn start(world: &TransportEnv) -> Self {
-        let (a, b) = (
-            TestEndpoint::start(world, "a").await,
-            TestEndpoint::start(world, "b").await,
-        );
+        let a = TestEndpoint::start(world, "a").await;
+        let b = TestEndpoint::start(world, "b").await;
         let (a_to_b, b_to_a) = a.within("connect", a.connect(&b, ECHO)).await;
         Self {
             a,

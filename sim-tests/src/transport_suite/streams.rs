@@ -176,7 +176,8 @@ pub async fn backpressure_blocks_only_the_unread_stream(world: TransportEnv) {
     let ((mut send, _recv), (_send, mut recv)) = pair.stream().await;
     let ((mut ping, mut pong), (mut back, mut echo)) = pair.stream().await;
     let chunk = pattern(1 << 20);
-    let (mut written, mut quiet) = (0, 0);
+    let mut written = 0;
+    let mut quiet = 0;
     let mut rest = chunk.clone();
     while quiet < QUIET_ROUNDS {
         let before = rest.len();

@@ -78,7 +78,8 @@ impl PauseMeter {
             longest = longest.max(now.saturating_sub(*since));
             // Do not measure a pause before the first write, because the group may not exist yet.
             if count > *counted || count == 0 {
-                (*counted, *since) = (count, now);
+                *counted = count;
+                *since = now;
             }
         }
         longest

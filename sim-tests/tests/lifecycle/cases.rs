@@ -106,7 +106,8 @@ fn one_node_crashes_twice() {
         };
         run(halves, &setup, async move |cluster| {
             cluster.perform(&FirstStart).await?;
-            let (replica, uptime) = ("shop-2".to_owned(), millis(500 * halves));
+            let replica = "shop-2".to_owned();
+            let uptime = millis(500 * halves);
             cluster
                 .perform(&CrashLoop {
                     replica,

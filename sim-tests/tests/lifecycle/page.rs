@@ -22,7 +22,8 @@ pub(crate) fn seeds() -> Range<u64> {
 /// Prints a row of a table. Asserts that the page has a row that starts with `key`, and replaces
 /// that row if `SMALTI_REWRITE` is set.
 pub(crate) fn record(key: &str, values: &str) {
-    let (start, _guard) = (format!("| {key} | "), PAGE.lock().ignore_poison());
+    let start = format!("| {key} | ");
+    let _guard = PAGE.lock().ignore_poison();
     let row = format!("{start}{values} |");
     println!("{row}");
     let page = std::fs::read_to_string(PATH).expect("the page can be read");

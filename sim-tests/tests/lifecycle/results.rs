@@ -78,7 +78,8 @@ fn row(
         .collect();
     let mut outages: Vec<_> = measured.iter().map(|it| it.outage.as_secs_f64()).collect();
     outages.sort_by(f64::total_cmp);
-    let (median, max) = (outages[outages.len() / 2], outages[outages.len() - 1]);
+    let median = outages[outages.len() / 2];
+    let max = outages[outages.len() - 1];
     let storage = match setup.groups[0] {
         Storage::Durable => "durable",
         _ => "memory",
@@ -349,7 +350,8 @@ fn crash_loop() {
     row("Crash loop", &memory(), within(FAILOVER), async |cluster| {
         start(cluster).await?;
         let replica = leader_first(cluster, 1).remove(0);
-        let (downtime, uptime) = (seconds(1), seconds(4));
+        let downtime = seconds(1);
+        let uptime = seconds(4);
         cluster
             .perform(&CrashLoop {
                 replica,
@@ -648,7 +650,8 @@ fn one_disk_is_full() {
         within(FAILOVER),
         async |cluster| {
             start(cluster).await?;
-            let (leader, limit) = (leader_first(cluster, 1), cluster.limit(FAILOVER));
+            let leader = leader_first(cluster, 1);
+            let limit = cluster.limit(FAILOVER);
             cluster.control.fill_disk(&leader[..]);
             cluster.sleep(seconds(10)).await;
             assert!(!cluster.shop.is_ready(&leader[0]));

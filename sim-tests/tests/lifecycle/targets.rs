@@ -28,7 +28,8 @@ type Starts = Rc<RefCell<Vec<Start>>>;
 /// Opens ten durable collections in sequence, and then opens leases.
 async fn app(network: Network, replica: Replica, starts: Starts) -> AppResult {
     let now = || network.clock().wall().as_micros();
-    let (began, mut maps) = (now(), Vec::new());
+    let began = now();
+    let mut maps = Vec::new();
     for number in 0..10 {
         let id = StoreId::from(format!("map {number}").as_str());
         let config = CollectionConfig::default().with_storage(Storage::Durable);
@@ -61,7 +62,8 @@ fn duration(starts: &[Start], stage: fn(&Start) -> u64) -> Duration {
 /// until the leases are open too after a full restart.
 fn start_and_restart(seed: u64, links: LinkFaults) -> [Duration; 2] {
     let starts = Starts::default();
-    let (written, read) = (starts.clone(), starts.clone());
+    let written = starts.clone();
+    let read = starts.clone();
     let shop = Deployment::new("shop", move |network, replica| {
         app(network, replica, written.clone())
     })
@@ -92,7 +94,8 @@ fn start_and_restart(seed: u64, links: LinkFaults) -> [Duration; 2] {
 fn assert_target(title: &str, target: Duration, measured: impl Iterator<Item = Duration>) {
     let mut measured: Vec<_> = measured.collect();
     measured.sort();
-    let (median, max) = (measured[measured.len() / 2], measured[measured.len() - 1]);
+    let median = measured[measured.len() / 2];
+    let max = measured[measured.len() - 1];
     let values = [target, median, max].map(|it| format!("{:.1}", it.as_secs_f64()));
     page::record(title, &values.join(" | "));
     assert!(max < target, "{title}: {measured:?}");

@@ -127,7 +127,8 @@ fn interleaved() -> StoreRun {
 #[test]
 fn one_damaged_byte_affects_at_most_one_group() {
     let run = interleaved();
-    let (intact, name) = (files(&run.disk), &names(&run.disk, "wal-")[0]);
+    let intact = files(&run.disk);
+    let name = &names(&run.disk, "wal-")[0];
     let end = intact[name].iter().rposition(|byte| *byte != 0).unwrap();
     let flip = |offset: usize| {
         let mut contents = intact[name].clone();

@@ -92,7 +92,8 @@ impl ChangeGenerator {
         if self.rng.random_ratio(1, 40) {
             self.staging.remove(&group);
             write.reset = true;
-            (log, snapshot) = (None, Index::ZERO);
+            log = None;
+            snapshot = Index::ZERO;
         }
         if self.rng.random_ratio(1, 3) {
             self.stage(group, &mut write, &mut log, &mut snapshot);

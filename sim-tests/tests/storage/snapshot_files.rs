@@ -33,7 +33,8 @@ fn replacement(store: &mut Wal, is_install: bool) -> Result<Vec<Write>, StorageE
     for staged in steps[1..4].iter_mut().rev().flat_map(|it| &mut it.staged) {
         staged.bytes = download(store, 12, staged.bytes.clone())?;
     }
-    (steps[5].drop_log, steps[5].compact_through) = (true, None);
+    steps[5].drop_log = true;
+    steps[5].compact_through = None;
     Ok(steps)
 }
 

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn signature_cache_accepts_only_verified_signatures() {
         let [key, other] = [1, 2].map(|byte| SecretKey::from_bytes([byte; 32]));
-        let (peer, signature) = (key.peer_id(), key.sign(b"this"));
+        let peer = key.peer_id();
+        let signature = key.sign(b"this");
         for is_enabled in [true, false] {
             cache_signatures(is_enabled);
             for _ in 0..2 {

@@ -124,7 +124,8 @@ impl Signature {
     /// Creates a signature from its bytes (RFC 8032, section 5.1.6).
     #[must_use]
     pub fn from_bytes(bytes: &[u8; 64]) -> Self {
-        let (mut r, mut s) = ([0; 32], [0; 32]);
+        let mut r = [0; 32];
+        let mut s = [0; 32];
         r.copy_from_slice(&bytes[..32]);
         s.copy_from_slice(&bytes[32..]);
         Self(r, s)
@@ -274,7 +275,8 @@ mod tests {
 
     #[test]
     fn signatures_verify_for_their_peer_and_message_only() {
-        let (a, b) = (SecretKey::from("a"), SecretKey::from("b"));
+        let a = SecretKey::from("a");
+        let b = SecretKey::from("b");
         let signature = a.sign(b"hello");
         assert_eq!(a.peer_id().verify(b"hello", &signature), Ok(()));
         assert_eq!(

@@ -166,7 +166,8 @@ mod tests {
     use super::*;
 
     fn chunks_of(bytes: &Bytes, lens: &[usize]) -> Chunks {
-        let (mut chunks, mut left) = (Chunks::default(), bytes.clone());
+        let mut chunks = Chunks::default();
+        let mut left = bytes.clone();
         for len in lens {
             chunks.push(left.split_to(left.len().min(*len)));
         }

@@ -107,7 +107,8 @@ impl FromStr for PeerAddr {
 
 /// Parses a comma-separated list of socket addresses and host names.
 pub fn parse_addresses(text: &str) -> Result<(Vec<SocketAddr>, Vec<HostAddr>), Error> {
-    let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut hosts = Vec::new();
     for address in text.split(',').map(str::trim) {
         match address.parse() {
             Ok(address) => addresses.push(address),

@@ -240,7 +240,8 @@ impl ContentsKind for Vec {
                 encoded(&item)
             }
             VecOperation::Swap(a, b) => {
-                let (position_a, position_b) = (self.position(a, len)?, self.position(b, len)?);
+                let position_a = self.position(a, len)?;
+                let position_b = self.position(b, len)?;
                 if position_a != position_b {
                     changes.push(|| AnyChange::Vec(VecChange::Swapped(position_a, position_b)));
                     self.items.swap(position_a, position_b);

@@ -326,7 +326,8 @@ impl Client {
             min_token: self.min_token.max(now.wall.as_micros()),
             releases: releases.take(RELEASES_MAX).collect(),
         };
-        let (mut requests, mut bytes) = (Vec::new(), 0);
+        let mut requests = Vec::new();
+        let mut bytes = 0;
         // Liveness: after a failed update, renew the session without any requests. Otherwise, a
         // request that the group always rejects would make every renewal fail.
         let is_renewal_only = self.has_failed && renewal.opens.is_none();

@@ -225,7 +225,8 @@ impl LeaseTable {
         Update { header, requests }: Update,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
-        let (id, renewal) = (header.renewal.session, header.renewal);
+        let id = header.renewal.session;
+        let renewal = header.renewal;
         if let Some(session) = Session::opened_by(renewal) {
             self.sessions.entry(id).or_insert(session);
         }

@@ -180,7 +180,8 @@ fn a_release_that_a_recovery_has_lost_frees_its_key(mut it: Cluster) {
     let survivor = it.table.clone();
     it.clients[0].release(0);
     it.run(0);
-    (it.table, it.generation) = (survivor, Generation(Digest::from_bytes([2; 32])));
+    it.table = survivor;
+    it.generation = Generation(Digest::from_bytes([2; 32]));
 
     assert_eq!(it.lock(1, 0), None);
     let mut events = Vec::new();

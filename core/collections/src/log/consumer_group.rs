@@ -286,7 +286,8 @@ impl ConsumerGroup {
 
     /// Adds a message to the indexes that its fields determine.
     fn insert(&mut self, offset: u64, message: PendingMessage) {
-        let (queue, placement) = (message.queue as usize, &message.placement);
+        let queue = message.queue as usize;
+        let placement = &message.placement;
         if let Some(owner) = message.owner {
             self.in_flight[queue].insert((owner.update.session, placement.is_suspect, offset));
         }
@@ -300,7 +301,8 @@ impl ConsumerGroup {
     /// Undoes [`insert`](Self::insert), and ends the message's delivery or backoff.
     fn take(&mut self, offset: u64) -> Option<PendingMessage> {
         let mut message = self.messages.remove(&offset)?;
-        let (queue, placement) = (message.queue as usize, &message.placement);
+        let queue = message.queue as usize;
+        let placement = &message.placement;
         if let Some(owner) = message.owner.take() {
             self.in_flight[queue].remove(&(owner.update.session, placement.is_suspect, offset));
         }
@@ -374,7 +376,8 @@ impl ConsumerGroup {
         unkeyed: Range<u64>,
         context: ApplyContext,
     ) -> Vec<(u64, u32)> {
-        let (queue, limit) = (request.queue, request.limit as usize);
+        let queue = request.queue;
+        let limit = request.limit as usize;
         let mut candidates = Vec::new();
         for (placement, offsets) in self.claimable((queue, node, accepts_suspect)) {
             // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
@@ -408,7 +411,8 @@ impl ConsumerGroup {
                 message.placement.failed_at.clear();
             }
             message.attempts = message.attempts.saturating_add(1);
-            (message.owner, message.deadline) = (Some(owner), Some(deadline));
+            message.owner = Some(owner);
+            message.deadline = Some(deadline);
             let attempt = message.attempts;
             self.insert(offset, message);
             Some((offset, attempt))
@@ -471,10 +475,8 @@ impl ConsumerGroup {
 
     /// Restarts the timeout of a message that is in flight.
     pub(super) fn extend(&mut self, offset: u64, now: Duration) {
-        let (owner, extended) = (
-            self.owner(offset),
-            Some(now.saturating_add(self.ack_timeout)),
-        );
+        let owner = self.owner(offset);
+        let extended = Some(now.saturating_add(self.ack_timeout));
         // Safety: the worker relies on the old deadline, even if the timeout has been lowered.
         let deadline = self
             .messages
@@ -482,7 +484,8 @@ impl ConsumerGroup {
             .and_then(|it| it.deadline)
             .max(extended);
         if let Some(mut message) = self.take(offset) {
-            (message.owner, message.deadline) = (owner, deadline);
+            message.owner = owner;
+            message.deadline = deadline;
             self.insert(offset, message);
         }
     }
@@ -536,7 +539,8 @@ impl ConsumerGroup {
         let is_last =
             message.attempts >= self.max_deliveries || matches!(end, DeliveryEnd::Rejected(_));
         if message.queue == Queue::Messages && is_last {
-            (message.queue, delay) = (Queue::DeadLetters, Duration::ZERO);
+            message.queue = Queue::DeadLetters;
+            delay = Duration::ZERO;
             placement.failed_at.clear();
             let failure = LastFailure {
                 attempts: message.attempts,

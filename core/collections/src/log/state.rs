@@ -185,7 +185,8 @@ impl LogState {
         if let (Some(key), _) = split_key(event) {
             // A consumer group that keeps up learns the key here, without a further command. One
             // without workers must not use up the log's limit of waiting messages.
-            let (keys, mut spare) = ([Some(MessageKey::new(key))], self.spare_waiting());
+            let keys = [Some(MessageKey::new(key))];
+            let mut spare = self.spare_waiting();
             let groups = self.groups.values_mut();
             for group in groups.filter(|it| it.has_workers() || it.keys.waiting() == 0) {
                 admit(
@@ -214,7 +215,8 @@ impl LogState {
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
         check_name(&name)?;
-        let (mut spare, mut count) = (self.spare_waiting(), 0);
+        let mut spare = self.spare_waiting();
+        let mut count = 0;
         let is_full = self.groups.len() >= CONSUMER_GROUPS_MAX;
         let mut copies_len = matches!(control, LogControl::Store(_)).then(|| self.copies_len());
         match (control, self.groups.get_mut(&name)) {

@@ -173,7 +173,8 @@ impl<E: Clone> WorkerClient<E> {
             let position = consumer
                 .wanted
                 .map_or(self.counter, |(_, position)| position);
-            (consumer.wanted, consumer.returns_at) = (Some((limit, position)), None);
+            consumer.wanted = Some((limit, position));
+            consumer.returns_at = None;
         }
     }
 
@@ -270,7 +271,8 @@ impl<E: Clone> WorkerClient<E> {
     /// Returns the unreceived messages of a consumer that the application has dropped.
     pub fn stop(&mut self, now: Instant, id: ConsumerId) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
-            (consumer.wanted, consumer.returns_at) = (None, Some(now));
+            consumer.wanted = None;
+            consumer.returns_at = Some(now);
         }
     }
 
@@ -278,7 +280,8 @@ impl<E: Clone> WorkerClient<E> {
     pub fn remove(&mut self, now: Instant, id: ConsumerId) {
         self.return_unreceived(id);
         if let Some(consumer) = self.consumers.get_mut(&id) {
-            (consumer.is_dropped, consumer.returns_at) = (true, Some(now + GRACE));
+            consumer.is_dropped = true;
+            consumer.returns_at = Some(now + GRACE);
         }
     }
 
@@ -338,7 +341,8 @@ impl<E: Clone> WorkerClient<E> {
     /// Returns the node and its session, if it has one.
     #[must_use]
     pub const fn claimant(&self) -> Claimant {
-        let (node, session) = (self.local, self.session.current);
+        let node = self.local;
+        let session = self.session.current;
         Claimant { node, session }
     }
 
@@ -346,7 +350,8 @@ impl<E: Clone> WorkerClient<E> {
     /// largest number of messages for which a consumer waits.
     #[must_use]
     pub fn watched(&self) -> BTreeMap<QueueName, u32> {
-        let (consumers, mut queues) = (self.consumers.values(), BTreeMap::new());
+        let consumers = self.consumers.values();
+        let mut queues = BTreeMap::new();
         for it in consumers.filter(|it| it.is_waiting() && self.in_flight.is_none()) {
             let largest: &mut u32 = queues.entry((it.group.clone(), it.queue)).or_default();
             *largest = it.wanted.map_or(0, |(limit, _)| limit).max(*largest);
@@ -539,10 +544,12 @@ impl<E: Clone> WorkerClient<E> {
         let waiting = self.consumers.iter().filter(|(_, it)| it.is_waiting());
         let mut waiting: Vec<_> = waiting.collect();
         waiting.sort_by_key(|(_, consumer)| consumer.wanted.map(|(_, position)| position));
-        let (mut requests, mut total) = (Vec::new(), 0);
+        let mut requests = Vec::new();
+        let mut total = 0;
         let mut requested: BTreeMap<QueueName, u64> = BTreeMap::new();
         for (id, consumer) in waiting {
-            let (group, queue) = (consumer.group.clone(), consumer.queue);
+            let group = consumer.group.clone();
+            let queue = consumer.queue;
             let requested = requested.entry((group.clone(), queue)).or_default();
             // A claim reports that the consumer group does not exist.
             let Some(&available) = self.available.get(&(group.clone(), queue)) else {

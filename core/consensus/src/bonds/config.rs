@@ -74,7 +74,8 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let (first, max) = (Duration::from_secs(1), Duration::from_secs(30));
+        let first = Duration::from_secs(1);
+        let max = Duration::from_secs(30);
         Self {
             heartbeat_interval: Duration::from_millis(250),
             heartbeat_jitter: Duration::from_millis(20),
@@ -132,10 +133,8 @@ impl Config {
         if let Some((field, _)) = times.into_iter().find(|(_, time)| time.is_zero()) {
             return Err(invalid_input(format!("{field} must be greater than zero")));
         }
-        let (link_timeout, longest) = (
-            self.link_timeout(),
-            self.heartbeat_interval + self.heartbeat_jitter,
-        );
+        let link_timeout = self.link_timeout();
+        let longest = self.heartbeat_interval + self.heartbeat_jitter;
         if link_timeout < 2 * longest {
             return Err(invalid_input(format!(
                 "the link timeout of {link_timeout:?} is too short for heartbeats that are up to \

@@ -231,7 +231,8 @@ impl BondLink {
         let known = self.bonds.get(&group).and_then(|bond| bond.own_write);
         let write = known.or_else(|| keys.write.prove(side, group, &self.ends));
         let bond = self.bond(group);
-        (bond.own, bond.own_write) = (OwnProof::Active, write);
+        bond.own = OwnProof::Active;
+        bond.own_write = write;
         let offer = QueuedItem::Offer {
             proof,
             reply,
@@ -270,7 +271,8 @@ impl BondLink {
         if !is_bonded {
             return false;
         }
-        let (transmitter, message) = (&mut self.transmitter, (group, payload));
+        let transmitter = &mut self.transmitter;
+        let message = (group, payload);
         shared.stats.dropped += transmitter.enqueue_message(now, message, priority, &shared.config);
         if priority != Priority::Deferred {
             // Piggyback the next ping, so that a busy link needs no separate frames for pings.

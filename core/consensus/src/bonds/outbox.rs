@@ -357,7 +357,8 @@ impl Outbox {
             }
             _ => return Some(self.remove(group, 0)?.into_item(group)),
         };
-        let (start, total) = (send_queue.offset, payload.len());
+        let start = send_queue.offset;
+        let total = payload.len();
         let end = total.min(start + FRAGMENT_LEN);
         let fragment = Fragment {
             offset: u32::try_from(start).expect("payloads are bounded"),

@@ -153,7 +153,8 @@ mod tests {
     fn assert_bound_to_link(verify: impl Fn(Side, GroupId, &ChannelBinding) -> bool) {
         let group = GroupId::from("group");
         assert!(verify(Side::Dialer, group, &ENDS));
-        let (dialer, acceptor) = (ENDS.dialer, ENDS.acceptor);
+        let dialer = ENDS.dialer;
+        let acceptor = ENDS.acceptor;
         let crossed = ChannelBinding {
             dialer: acceptor,
             acceptor: dialer,

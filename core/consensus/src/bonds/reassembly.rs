@@ -45,7 +45,8 @@ impl Reassembly {
         group: GroupId,
         fragment: &Fragment,
     ) -> Result<Option<Bytes>, CloseCode> {
-        let (offset, total) = (fragment.offset as usize, fragment.total as usize);
+        let offset = fragment.offset as usize;
+        let total = fragment.total as usize;
         if total > PAYLOAD_LEN_MAX || offset.saturating_add(fragment.bytes.len()) > total {
             return Err(CloseCode::PROTOCOL_VIOLATION);
         }

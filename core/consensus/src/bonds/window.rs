@@ -170,9 +170,13 @@ mod tests {
     fn saturate(rate: u64, rtt: Duration) -> (f64, Duration) {
         let horizon = (2 * rtt).max(Duration::from_millis(250));
         let transmission = Duration::from_secs(FRAME as u64) / rate as u32;
-        let (half, mut window) = (Duration::from_secs(5), SendWindow::default());
-        let (mut now, mut busy_until) = (Instant::ZERO, Instant::ZERO);
-        let (mut acks, mut delivered, mut longest) = (VecDeque::new(), 0, Duration::ZERO);
+        let half = Duration::from_secs(5);
+        let mut window = SendWindow::default();
+        let mut now = Instant::ZERO;
+        let mut busy_until = Instant::ZERO;
+        let mut acks = VecDeque::new();
+        let mut delivered = 0;
+        let mut longest = Duration::ZERO;
         let mut receipts = Receipts::default();
         while now < Instant::ZERO + 2 * half {
             while window.room() > 0 {

@@ -65,7 +65,8 @@ struct ClientRead {
 
 impl ClientRead {
     fn request(&self, id: u64) -> ClientMessage {
-        let (is_strong, query) = (self.mode == ReadMode::Strong, self.query.clone());
+        let is_strong = self.mode == ReadMode::Strong;
+        let query = self.query.clone();
         ClientMessage::Read {
             id,
             is_strong,
@@ -88,7 +89,8 @@ impl PendingWatch {
     fn request(&mut self, id: u64, count: &mut u64) -> ClientMessage {
         *count += 1;
         self.number = Some(*count);
-        let (keys, since) = (self.keys.clone(), self.since);
+        let keys = self.keys.clone();
+        let since = self.since;
         ClientMessage::Watch { id, keys, since }
     }
 }
@@ -239,8 +241,10 @@ impl ClientMachine {
     pub fn detach(&mut self, now: Instant) {
         self.status = None;
         self.messages.clear();
-        (self.fragments, self.unreported) = (Vec::new(), 0);
-        (self.watch_count, self.unheard) = (0, 0);
+        self.fragments = Vec::new();
+        self.unreported = 0;
+        self.watch_count = 0;
+        self.unheard = 0;
         let progress =
             (self.progress.take()).filter(|_| !mutant!(self.config, WatchProgressIgnored));
         for watch in self.watches.values_mut() {
@@ -261,8 +265,10 @@ impl ClientMachine {
     /// Starts to use a gateway, which has reported whether this client may write.
     pub fn attach(&mut self, now: Instant, may_write: bool) {
         self.detach(now);
-        (self.may_write, self.return_at) = (may_write, now + self.return_interval);
-        let (seen, session) = (self.seen, self.session.session());
+        self.may_write = may_write;
+        self.return_at = now + self.return_interval;
+        let seen = self.seen;
+        let session = self.session.session();
         self.messages.push(ClientMessage::Attach { seen, session });
     }
 
@@ -457,7 +463,8 @@ impl ClientMachine {
     }
 
     fn set_status(&mut self, status: GatewayStatus) {
-        let (generation, index) = (status.generation, Index::ZERO);
+        let generation = status.generation;
+        let index = Index::ZERO;
         if self.seen.is_none_or(|seen| seen.generation != generation) {
             self.seen = Some(Version { generation, index });
             // Safety: the new generation may include the sent commands, but has no record of them.

@@ -107,11 +107,13 @@ impl GatewayMachine {
         let may_write = client.may_write || mutant!(config, ReadOnlyClientWrites);
         match message {
             ClientMessage::Attach { seen, session } if !client.is_served => {
-                (client.attaching, self.has_waiting) = (Some((seen, session)), true);
+                client.attaching = Some((seen, session));
+                self.has_waiting = true;
             }
             ClientMessage::Open(number) if client.is_served && may_write => {
                 let owner = SessionOwner::client(client.peer, number);
-                (client.opening, self.has_waiting) = (Some(owner), true);
+                client.opening = Some(owner);
+                self.has_waiting = true;
                 return Some(Forwarded::Open(owner));
             }
             // A client cannot restore a backup or change the retention, which may be restricted to
@@ -160,7 +162,8 @@ impl GatewayMachine {
         else {
             return send(applied.clone());
         };
-        let (mut start, mut bytes) = (0, 0);
+        let mut start = 0;
+        let mut bytes = 0;
         for (end, output) in (1..).zip(outputs.iter()) {
             bytes += output.map_or(0, <[u8]>::len);
             if bytes >= REPORT_BYTES || end == outputs.len() {
@@ -169,7 +172,8 @@ impl GatewayMachine {
                     first: Sequence(first.0 + start as u64),
                     outputs: Some(outputs.slice(start..end)),
                 });
-                (start, bytes) = (end, 0);
+                start = end;
+                bytes = 0;
             }
         }
     }
@@ -186,7 +190,9 @@ impl GatewayMachine {
         if previous.map(|it| it.generation) != status.map(|it| it.generation) {
             self.sessions.clear();
             for client in self.clients.values_mut() {
-                (client.opening, client.session, client.probe) = (None, None, None);
+                client.opening = None;
+                client.session = None;
+                client.probe = None;
             }
         }
         let newest = replica.sessions().newest();
@@ -220,7 +226,8 @@ impl AttachedClient {
         replica: &Replica,
         send: &mut impl FnMut(GatewayMessage),
     ) {
-        let (applied, sessions) = (replica.applied().index, replica.sessions());
+        let applied = replica.applied().index;
+        let sessions = replica.sessions();
         if let Some((seen, session)) = self.attaching {
             let seen = seen.filter(|it| it.generation == status.generation);
             // Safety: the reads of the client would go backwards, and a session that this member
@@ -228,7 +235,9 @@ impl AttachedClient {
             if seen.is_some_and(|it| it.index > applied) && !mutant!(config, LaggingGatewayServes) {
                 return;
             }
-            (self.attaching, self.is_served, self.session) = (None, true, seen.and(session));
+            self.attaching = None;
+            self.is_served = true;
+            self.session = seen.and(session);
             send(GatewayMessage::Status(status));
         }
         if let Some((session, _)) = self.opening.and_then(|owner| sessions.of(owner))

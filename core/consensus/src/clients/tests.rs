@@ -59,7 +59,8 @@ impl TestGateway {
                 None => {}
             }
         }
-        let (machine, generation) = (&mut self.machine, self.status.generation);
+        let machine = &mut self.machine;
+        let generation = self.status.generation;
         for entry in log.iter().take(self.committed).skip(self.applied) {
             self.replica
                 .apply(entry, &mut |applied| machine.applied(generation, &applied));
@@ -84,11 +85,10 @@ impl TestGateway {
 
     /// Attaches a client that claims to own `session`.
     fn attach(&mut self, log: &mut Vec<Entry>, session: u64) {
-        let (generation, index) = (self.status.generation, Index::ZERO);
-        let (seen, session) = (
-            Some(Version { generation, index }),
-            Some(SessionId(Index(session))),
-        );
+        let generation = self.status.generation;
+        let index = Index::ZERO;
+        let seen = Some(Version { generation, index });
+        let session = Some(SessionId(Index(session)));
         self.turn(log, vec![ClientMessage::Attach { seen, session }]);
     }
 }
@@ -114,7 +114,8 @@ fn next_position(client: &mut ClientMachine) -> u8 {
 /// Returns a client whose first command has completed, and whose second one was applied by a
 /// gateway that has crashed before it could reply.
 fn interrupted(config: &Config) -> (Vec<Entry>, ClientMachine) {
-    let (mut log, mut gateway) = (vec![genesis_with(config)], TestGateway::new(config, true));
+    let mut log = vec![genesis_with(config)];
+    let mut gateway = TestGateway::new(config, true);
     let mut client = ClientMachine::new(config.clone(), CLIENT, Duration::from_secs(30), 7);
     client.attach(NOW, true);
     execute(&mut client, 0);
@@ -154,7 +155,8 @@ fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
 fn a_session_ends_with_its_client_or_else_drops_its_outputs_after_ten_minutes() {
     let config = &Config::default();
     let (mut log, mut client) = interrupted(config);
-    let (mut gateway, session) = (TestGateway::new(config, true), SessionId(Index(2)));
+    let mut gateway = TestGateway::new(config, true);
+    let session = SessionId(Index(2));
     for (minutes, is_retained) in [(9, true), (11, false)] {
         let mut later = batch(99, 1, &[None]);
         later.time.elapsed = minutes * 60_000_000;
@@ -198,7 +200,8 @@ fn a_command_is_applied_once_after_the_next_gateway_has_caught_up() {
 fn assert_commands_end_with_generation(config: Config) {
     let config = &{ config };
     let (mut log, mut client) = interrupted(config);
-    let (entries, mut next) = (log.len(), TestGateway::new(config, true));
+    let entries = log.len();
+    let mut next = TestGateway::new(config, true);
     next.status.generation = Generation(Digest::from_bytes([2; 32]));
     let status = next.turn(&mut log, client.poll_messages(NOW));
     status

@@ -160,7 +160,8 @@ impl ChunkReader {
 
     /// Reads the next chunk. Unlike `next`, this method distinguishes the kinds of error.
     pub(crate) fn read_next(&mut self) -> Option<Result<Bytes, InstallError>> {
-        let (shared, at) = (&self.shared, self.next);
+        let shared = &self.shared;
+        let at = self.next;
         let read = shared.chunks.get(at)?.read();
         self.next += 1;
         let error = match read {

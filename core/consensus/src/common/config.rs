@@ -362,10 +362,8 @@ impl Config {
         if self.recover_after.is_some_and(|after| after.is_zero()) {
             return is_zero("recover_after");
         }
-        let (timeout, heartbeat) = (
-            self.election_timeout,
-            self.heartbeat_interval + self.heartbeat_jitter,
-        );
+        let timeout = self.election_timeout;
+        let heartbeat = self.heartbeat_interval + self.heartbeat_jitter;
         if timeout < 2 * heartbeat {
             return Err(invalid_input(format!(
                 "election_timeout ({timeout:?}) must be at least twice the longest heartbeat \
@@ -379,7 +377,8 @@ impl Config {
                 self.max_voters
             )));
         }
-        let (min, max) = (self.min_voters, self.max_voters);
+        let min = self.min_voters;
+        let max = self.max_voters;
         if ![1, 3, 5].contains(&min) {
             return Err(invalid_input(format!(
                 "min_voters is {min}; it must be 1, 3 or 5"

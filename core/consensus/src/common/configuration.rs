@@ -178,7 +178,9 @@ impl Configuration {
 /// Returns the greatest value that more than half of the `values` have reached, or zero.
 fn reached_by_majority(values: impl Iterator<Item = u64>) -> u64 {
     // The commit index is computed in every turn, so the usual sizes avoid an allocation.
-    let (mut small, mut large, mut count) = ([0; 7], Vec::new(), 0);
+    let mut small = [0; 7];
+    let mut large = Vec::new();
+    let mut count = 0;
     for value in values {
         match small.get_mut(count) {
             Some(slot) => *slot = value,

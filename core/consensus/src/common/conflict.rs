@@ -300,7 +300,8 @@ mod tests {
 
     #[test]
     fn the_epoch_decides_first_then_establishment_then_age() {
-        let (mut old, mut young) = (created(1, at(1, 5)), created(2, at(1, 900)));
+        let mut old = created(1, at(1, 5));
+        let mut young = created(2, at(1, 900));
         assert_eq!(decisions(old, young), (Stay, AwaitOperator));
         assert_eq!(young.decision(&old, &Config::default()), Switch);
         young.is_established = true;
@@ -363,10 +364,13 @@ mod tests {
 
     #[test]
     fn the_rank_decides_between_contradicting_operators() {
-        let (mut old, mut young) = (created(1, at(1, 5)), created(2, at(1, 5)));
-        (young.epoch, young.overrules) = (1, Some(old.generation));
+        let mut old = created(1, at(1, 5));
+        let mut young = created(2, at(1, 5));
+        young.epoch = 1;
+        young.overrules = Some(old.generation);
         assert_eq!(decisions(old, young), (Switch, Stay));
-        (old.epoch, old.overrules) = (1, Some(young.generation));
+        old.epoch = 1;
+        old.overrules = Some(young.generation);
         assert_eq!(decisions(old, young), (Stay, Switch));
     }
 }

@@ -137,7 +137,8 @@ impl EffectsState {
 
     /// Replaces the parts that a backup contains. Offsets never decrease.
     pub(crate) fn restore(&mut self, stored: &StoredEffects) {
-        (self.elapsed, self.hold) = (stored.elapsed, stored.hold);
+        self.elapsed = stored.elapsed;
+        self.hold = stored.hold;
         self.set_retention(stored.retention);
         self.timers = stored.timers.iter().copied().collect();
         self.queue = self.timers.iter().map(|(id, at)| (*at, *id)).collect();
@@ -276,7 +277,8 @@ impl Effects {
     /// assert_eq!(effects.context(Index(1), Term(1)).elapsed, Duration::from_secs(5));
     /// ```
     pub fn advance(&self, duration: Duration) {
-        let (LogTime { wall, elapsed }, delta) = (self.time(), micros(duration));
+        let LogTime { wall, elapsed } = self.time();
+        let delta = micros(duration);
         let time = LogTime {
             wall: WallTime::from_micros(wall.as_micros().saturating_add(delta)),
             elapsed: elapsed.saturating_add(delta),
@@ -449,8 +451,10 @@ impl Effects {
         let skipped = batch.first - state.lineage.end();
         state.lineage.extend(EventEpoch::NONE, skipped);
         state.lineage.extend(batch.epoch, batch.count.into());
-        (state.digest, state.restoring) = (batch.digests.after, Some(backup));
-        (batch.index, batch.time.elapsed) = (inner.index, state.time.elapsed);
+        state.digest = batch.digests.after;
+        state.restoring = Some(backup);
+        batch.index = inner.index;
+        batch.time.elapsed = state.time.elapsed;
         inner.batches_len += batch.bytes.len();
         inner.batches.push(batch);
     }
@@ -492,7 +496,8 @@ impl Effects {
 
     pub(crate) fn set_hold(&self, hold: Option<u64>) {
         let state = &mut self.0.borrow_mut().state;
-        (state.trimmed, state.hold) = (state.first_retained(0), hold);
+        state.trimmed = state.first_retained(0);
+        state.hold = hold;
     }
 
     /// Removes the events before `floor`, unless they are held.

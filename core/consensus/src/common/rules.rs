@@ -143,11 +143,13 @@ impl SharedOptions {
     #[must_use]
     pub fn difference(&self, theirs: &Self) -> Option<Difference> {
         if self.storage != theirs.storage {
-            let (ours, theirs) = (self.storage, theirs.storage);
+            let ours = self.storage;
+            let theirs = theirs.storage;
             return Some(Difference::Storage { ours, theirs });
         }
         difference((self.machine, self.knows), (theirs.machine, theirs.uses)).or_else(|| {
-            let (knows, uses) = (theirs.knows, self.uses);
+            let knows = theirs.knows;
+            let uses = self.uses;
             (uses > knows).then_some(Difference::PeerTooOld { knows, uses })
         })
     }

@@ -102,7 +102,8 @@ impl Context {
             }
             // Without a log, the member can only join again, or let an operator restore the group.
             if last == Index::ZERO {
-                (hard_state.generation, hard_state.term) = (None, Term::ZERO);
+                hard_state.generation = None;
+                hard_state.term = Term::ZERO;
                 disk.reset();
             }
         }

@@ -246,10 +246,8 @@ mod tests {
     #[test]
     fn holders_that_started_before_this_process_are_ordered_by_their_last_contact() {
         let [failed, running] = [1, 2].map(|byte| PeerId::from_bytes([byte; 32]));
-        let (name, now) = (
-            NodeName::of("server"),
-            Instant::ZERO + Duration::from_secs(5),
-        );
+        let name = NodeName::of("server");
+        let now = Instant::ZERO + Duration::from_secs(5);
         let mut names = Names::default();
         names.insert(running, name, now - Duration::from_secs(8), now);
         let reported = NamedVoter {

@@ -172,7 +172,8 @@ impl Creator {
                 self.forced = self
                     .forced
                     .filter(|_| is_member(&claim) && !is_member(&self.claim));
-                (self.claim, self.is_confirmed) = (claim, false);
+                self.claim = claim;
+                self.is_confirmed = false;
                 self.restate(CreatorPhase::Idle(now));
             }
             GroupInput::Advertised(is_advertised) => {
@@ -231,7 +232,8 @@ impl Creator {
 
     /// Continues the work of the `earlier` creator of the same group on this node.
     pub(super) fn succeed(&mut self, now: Instant, earlier: Self) {
-        (self.tombstones, self.unpublished) = (earlier.tombstones, earlier.unpublished);
+        self.tombstones = earlier.tombstones;
+        self.unpublished = earlier.unpublished;
         self.deletion = earlier.deletion;
         self.accept(now, &earlier.deleted);
     }
@@ -356,7 +358,8 @@ impl Creator {
                     accepted.extend(view.is_accepted.then_some(peer));
                 }
                 let possible = accepted.iter().chain(versions.keys()).copied().collect();
-                let (accepted, until) = (accepted.clone(), *until);
+                let accepted = accepted.clone();
+                let until = *until;
                 if self.has_quorum(now, peers, accepted) {
                     let epoch = self.deleted.next_epoch();
                     let is_restore = false;

@@ -181,7 +181,8 @@ impl Bootstrap {
         if self.registrar.stage() == RegistrarStage::Serving || !self.is_listed() {
             return self.registrar.stage();
         }
-        let (local, list) = (self.config.local, self.peers.list().clone());
+        let local = self.config.local;
+        let list = self.peers.list().clone();
         self.sync.received.insert(local);
         for peer in list.peers().filter(|peer| *peer != local) {
             let Some(status) = self.peers.status(&peer) else {
@@ -195,7 +196,8 @@ impl Bootstrap {
                 self.send(peer, ToRegistrar::Sync);
             }
         }
-        let (uptime, is_by_name) = (now.since(self.started), self.is_by_name());
+        let uptime = now.since(self.started);
+        let is_by_name = self.is_by_name();
         let sync = &mut self.sync;
         // Safety: without the first sync, a peer that has lost its record of a group and a peer
         // that never had one could form a quorum, and the group would be created again.
@@ -226,7 +228,8 @@ impl Bootstrap {
             self.peers.update(now);
             self.registrar.store_last_ids(self.peers.last_ids());
             self.knows_list |= self.peers.list().is_unanimous(|_| true);
-            let (stage, list) = (self.stage(now), self.peers.list().clone());
+            let stage = self.stage(now);
+            let list = self.peers.list().clone();
             self.registrar.set_status(RegistrarStatus { list, stage });
         } else {
             self.peers.stop();
@@ -247,7 +250,8 @@ impl Bootstrap {
     }
 
     fn update_groups(&mut self, now: Instant) {
-        let (mut changed, mut ended) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut ended = Vec::new();
         for (group, creator) in &mut self.groups {
             creator.update(now, &self.config, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
@@ -354,7 +358,8 @@ impl Machine for Bootstrap {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        (self.now, self.is_dirty) = (now, true);
+        self.now = now;
+        self.is_dirty = true;
         self.tick_at = self.tick_at.filter(|at| *at > now);
         self.registrar.tick(now);
         self.pending.append(&mut self.registrar.outputs);

@@ -177,7 +177,8 @@ impl Registrar {
                 // Clear the row but retain it until it expires. Otherwise, a sync could import an
                 // older row of the same node.
                 if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
-                    (slot.row.claim, slot.row.is_attempt) = (Claim::None, false);
+                    slot.row.claim = Claim::None;
+                    slot.row.is_attempt = false;
                     slot.row.sequence = sequence;
                     slot.last_contact = Some(Moment::new(now, Duration::ZERO));
                     self.dirty.insert(group);
@@ -367,7 +368,8 @@ impl Registrar {
             self.synced_at = self.counter;
             self.dirty.extend(&self.contended);
         }
-        let (mut part, mut rows) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut rows = 0;
         let mut parts = Vec::new();
         let mut entries = Vec::from_iter(&self.table);
         // The receiver takes the order of the deletions from the order of the groups.
@@ -635,7 +637,8 @@ mod tests {
         let deletions = Deletions::NONE.with(0, [Generation(Digest::from_bytes([4; 32]))]);
         let delete_one = |number: usize| {
             let key = GroupKey::from_bytes(*Digest::of("key", &[&number.to_le_bytes()]).as_bytes());
-            let (group, mut tombstones) = (key.group_id(None), Tombstones::default());
+            let group = key.group_id(None);
+            let mut tombstones = Tombstones::default();
             let prover = Prover::new(&key, &WriteAccess::Open, author.clone());
             assert!(tombstones.insert(group, &prover.tombstone(deletions)));
             let statement = Statement {

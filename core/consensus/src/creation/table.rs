@@ -92,7 +92,8 @@ impl GroupRows {
                 (it.epoch >= old.epoch && it.replaces.contains(&old.generation))
                     || deleted.contains(&old.generation)
             });
-            let (generation, epoch) = (it.generation, it.epoch);
+            let generation = it.generation;
+            let epoch = it.epoch;
             self.register(DurableRegistration { generation, epoch }, replaces);
         }
         self.slots.insert(peer, slot);
@@ -213,7 +214,8 @@ fn registered<'a>(
     members: impl Iterator<Item = (PeerId, &'a Registration)>,
 ) -> Option<Obstacle> {
     let mut generations = Vec::from_iter(record.map(|it| it.generation));
-    let (mut epoch, mut named) = (record.map_or(0, |it| it.epoch), Vec::new());
+    let mut epoch = record.map_or(0, |it| it.epoch);
+    let mut named = Vec::new();
     for (peer, registration) in members {
         epoch = epoch.max(registration.epoch);
         if !generations.contains(&registration.generation) && generations.len() < GENERATIONS_MAX {

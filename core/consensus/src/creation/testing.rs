@@ -160,7 +160,8 @@ impl CreationCluster {
             node.config.local = PeerId::from_bytes(key);
             node.config.incarnation =
                 Incarnation::from_bytes(u128::from(self.starts).to_le_bytes());
-            let (config, rng) = (node.config.clone(), ChaCha8Rng::seed_from_u64(self.starts));
+            let config = node.config.clone();
+            let rng = ChaCha8Rng::seed_from_u64(self.starts);
             let machine = Bootstrap::new(self.network.now, config, node.stored.clone(), rng);
             self.machines.insert(index, machine);
             self.rank(index, &[index]);
@@ -263,7 +264,8 @@ impl CreationCluster {
         registrar: usize,
         alter: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (heads, link) = (self.heads(), (client, registrar));
+        let heads = self.heads();
+        let link = (client, registrar);
         let Some(&index) = heads.get(&(link, false)).or(heads.get(&(link, true))) else {
             return;
         };
@@ -414,14 +416,16 @@ impl Adapter<Bootstrap, Input> for CreationCluster {
             Output::CloseSession(peer) => self.close((self.index_of(peer), node)),
             Output::Request(peer, request) => {
                 assert_eq!(decode(&encode(&request).unwrap()).as_ref(), Ok(&request));
-                let (id, to) = (self.id(node), self.index_of(peer));
+                let id = self.id(node);
+                let to = self.index_of(peer);
                 if self.links.contains(&(node, to)) {
                     self.post(node, to, Input::Request(id, request));
                 }
             }
             Output::Reply(peer, reply) => {
                 assert_eq!(decode(&encode(&reply).unwrap()).as_ref(), Ok(&reply));
-                let (id, to) = (self.id(node), self.index_of(peer));
+                let id = self.id(node);
+                let to = self.index_of(peer);
                 if self.links.contains(&(to, node)) {
                     self.post(node, to, Input::Reply(id, reply));
                 }

@@ -121,7 +121,8 @@ fn the_last_id_of_a_name_stands_in_only_for_a_single_stale_address() {
     for (dns, creates) in [(vec![2], true), (vec![2, 3], false), (vec![], false)] {
         let mut cluster = CreationCluster::new(4, &dns_name(), None);
         for node in &mut cluster.nodes {
-            (node.config.has_disk, node.dns) = (true, vec![0]);
+            node.config.has_disk = true;
+            node.dns = vec![0];
         }
         cluster.start(&[0, 1]);
         cluster.run(1.0);
@@ -461,7 +462,8 @@ fn the_departure_of_a_node_ends_its_in_memory_registration() {
     let mut cluster = CreationCluster::new(3, &list(&[0]), None);
     cluster.start(&[0, 1, 2]);
     create(&mut cluster, 1);
-    let (peer, incarnation) = (cluster.id(1), cluster.nodes[1].config.incarnation);
+    let peer = cluster.id(1);
+    let incarnation = cluster.nodes[1].config.incarnation;
     cluster.crash(1);
     assert_waits(&mut cluster, 2, 10.0);
     cluster.queue(0, Input::Departed(peer, incarnation));
@@ -473,7 +475,8 @@ fn the_departure_of_a_node_ends_its_in_memory_registration() {
 fn a_full_restart_with_disks_needs_no_wait() {
     let mut cluster = CreationCluster::new(3, &list(&[0, 1, 2]), None);
     for node in &mut cluster.nodes {
-        (node.config.has_disk, node.config.cold_wait) = (true, Duration::from_secs(15));
+        node.config.has_disk = true;
+        node.config.cold_wait = Duration::from_secs(15);
     }
     cluster.start(&[0, 1, 2]);
     cluster.run(16.0);

@@ -122,7 +122,8 @@ impl EventTracker {
             is_continued = false;
             self.may_have_foreign = self.queued.0 > 0;
             self.excess = ExcessEvents::default();
-            (self.trimmed, self.discarded_until) = (0, 0);
+            self.trimmed = 0;
+            self.discarded_until = 0;
             if self.applied.generation.is_some() && self.replay.is_some() {
                 self.replay = Some(Replay::Ending);
             }

@@ -60,12 +60,14 @@ impl MergeState {
     /// Reacts to the status of the generation, after entries were applied or a snapshot was
     /// installed.
     pub(crate) fn observe(&mut self, scope: &mut GenerationScope<'_>) {
-        let (now, status) = (scope.now, scope.applied.status);
+        let now = scope.now;
+        let status = scope.applied.status;
         let has_enough = scope.raft.configuration().voters.len() >= ESTABLISHED_VOTERS;
         self.three_voters_since = has_enough.then(|| self.three_voters_since.unwrap_or(now));
         let is_sealed = status.seal().is_some();
         if is_sealed && self.sealed_at.is_none() {
-            (self.progress_at, self.attempt_at) = (now, now);
+            self.progress_at = now;
+            self.attempt_at = now;
         }
         self.sealed_at = is_sealed.then(|| self.sealed_at.unwrap_or(now));
         // A generation that waits for an operator still replaces voters and transfers leadership.
@@ -98,7 +100,8 @@ impl MergeState {
         if !self.may_propose(scope) {
             return;
         }
-        let (now, status) = (scope.now, scope.applied.status);
+        let now = scope.now;
+        let status = scope.applied.status;
         if let Some(seal) = status.seal() {
             // Lift the seal. The winner has failed or was sealed too, so the members could
             // otherwise wait forever.
@@ -166,7 +169,8 @@ impl MergeState {
         &mut self,
         scope: &GenerationScope<'_>,
     ) -> Option<SwitchTarget> {
-        let (now, ctx) = (scope.now, &scope.node.ctx);
+        let now = scope.now;
+        let ctx = &scope.node.ctx;
         if now < self.attempt_at {
             return None;
         }

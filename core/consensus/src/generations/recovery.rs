@@ -208,7 +208,8 @@ impl RecoveryState {
     /// Requests a forced recovery, which needs no proof. The request has no effect if the
     /// generation can still elect a leader.
     pub(crate) fn force(&mut self, scope: &GenerationScope<'_>, cause: ForceReason, is_own: bool) {
-        let (now, before) = (scope.now, self.forced);
+        let now = scope.now;
+        let before = self.forced;
         if scope.raft.has_live_leader(now) {
             return;
         }
@@ -346,7 +347,8 @@ impl RecoveryState {
         if has_new_members {
             self.known = named;
         }
-        let (ctx, keeps_generation) = (&scope.node.ctx, scope.node.keeps_generation());
+        let ctx = &scope.node.ctx;
+        let keeps_generation = scope.node.keeps_generation();
         // Safety: without a proof, a recovery would fork a group whose majority is only
         // unreachable.
         let is_proved = survivors.is_proved() || mutant!(ctx.config, RecoveryWithoutProof);
@@ -448,7 +450,8 @@ impl RecoveryState {
         // after they have answered. A proof requires answers from all members in the same round. If
         // each departed node were disconnected as soon as it had answered, two such nodes could
         // answer in alternating rounds forever, and no round would be complete.
-        let (known, missing_peers) = (&self.known, &mut self.missing_peers);
+        let known = &self.known;
+        let missing_peers = &mut self.missing_peers;
         missing_peers.retain(|peer| known.iter().any(|member| member.peer == *peer));
         missing_peers.extend(missing.iter().map(|member| member.peer));
         missing_peers.remove(&ctx.me().peer);
@@ -612,7 +615,8 @@ impl RecoveryState {
 
     /// Returns a generation that was recovered from this one, if this member may switch to it.
     pub(super) fn switch_target(&self, scope: &GenerationScope<'_>) -> Option<SwitchTarget> {
-        let (ctx, raft) = (&scope.node.ctx, &scope.raft);
+        let ctx = &scope.node.ctx;
+        let raft = &scope.raft;
         // Two kinds of members may switch without proof, because no quorum depends on them. A
         // member with an empty log has nothing to lose, and a suspended member could never obtain a
         // proof.
@@ -637,7 +641,8 @@ impl RecoveryState {
 }
 
 fn log_summary(ctx: &Context, raft: &Raft, floor: Position) -> SurvivingLog {
-    let (log, index) = (raft.log(), raft.commit());
+    let log = raft.log();
+    let index = raft.commit();
     let term = log.term_at(index).unwrap_or_default();
     let mut named = log.voters_since(index);
     // Safety: a member that is catching up may know only of voters that were replaced long ago.

@@ -44,7 +44,8 @@ pub(super) fn seal_to_leave_by(scope: &GenerationScope<'_>) -> Option<Seal> {
 /// is one exception. If so many voters have left under the seal that the remaining voters form no
 /// quorum, the entry cannot have been committed, and the member may leave.
 fn is_final(scope: &GenerationScope<'_>, seal: &Seal) -> bool {
-    let (raft, applied) = (&scope.raft, scope.applied);
+    let raft = &scope.raft;
+    let applied = scope.applied;
     let reopens = |index| {
         let payload = raft.log().entry(Index(index)).map(|entry| &entry.payload);
         matches!(payload, Some(Payload::Reopened { seal: of }) if *of == seal.at)
@@ -73,7 +74,8 @@ fn is_final(scope: &GenerationScope<'_>, seal: &Seal) -> bool {
 /// Returns the seal that would result if the whole log were committed. Only a deliberate bug uses
 /// this.
 fn uncommitted_seal(scope: &GenerationScope<'_>) -> Option<Seal> {
-    let (config, applied) = (&scope.node.ctx.config, scope.applied);
+    let config = &scope.node.ctx.config;
+    let applied = scope.applied;
     let mut status = applied.status.clone();
     for entry in applied.remaining(scope.raft.log()) {
         status.apply(config, scope.generation, applied.commands, entry);

@@ -95,7 +95,8 @@ impl GenerationSwitch {
         let target = recovery.switch_target(scope);
         let target = target.or_else(|| merging.next_switch_target(scope));
         self.download = target.map(|target| {
-            let (ctx, source) = (&scope.node.ctx, target.source);
+            let ctx = &scope.node.ctx;
+            let source = target.source;
             let gap = Gap {
                 generation: target.generation,
                 have: Index::ZERO,

@@ -59,8 +59,10 @@ impl DepartedMember {
         incarnation: Incarnation,
         is_deleted: bool,
     ) -> Self {
-        let (ctx, raft) = (&node.ctx, member.map(GroupMember::raft));
-        let (me, commit) = (ctx.me(), raft.map_or(Index::ZERO, Raft::commit));
+        let ctx = &node.ctx;
+        let raft = member.map(GroupMember::raft);
+        let me = ctx.me();
+        let commit = raft.map_or(Index::ZERO, Raft::commit);
         let mut voters = raft.map_or_else(BTreeSet::new, |it| it.log().voters_since(commit));
         voters.retain(|it| it.peer != me.peer);
         // Also name the connected members. They may have joined while the requester was

@@ -153,7 +153,8 @@ impl GroupMachine {
     }
 
     fn execute_many(&mut self, now: Instant, first: CallId, commands: Commands) {
-        let (node, count) = (&mut self.node, commands.count());
+        let node = &mut self.node;
+        let count = commands.count();
         let queued = match node.quota.rejects(&node.ctx, self.stage.raft(), &commands) {
             true => Err(Rejection::DiskFull),
             false => node.calls.client_mut().execute_many(first, commands),
@@ -162,7 +163,8 @@ impl GroupMachine {
     }
 
     fn execute_in_term(&mut self, term: Term, first: CallId, commands: Commands) {
-        let (node, count) = (&mut self.node, commands.count());
+        let node = &mut self.node;
+        let count = commands.count();
         node.calls.fence(&mut node.ctx, self.stage.raft());
         if let Err(rejection) = node.calls.execute_in_term(term, first, commands) {
             self.reject((first, count), &rejection);
@@ -244,7 +246,8 @@ impl GroupMachine {
         let ctx = &mut self.node.ctx;
         // Liveness: without the headroom, no snapshot fits, and removals free no space.
         if mutant!(ctx.config, HeadroomIgnored) && limits.disk.free >= limits.disk.reserve {
-            (limits.disk.level, limits.disk.spare) = (DiskLevel::Normal, limits.disk.free);
+            limits.disk.level = DiskLevel::Normal;
+            limits.disk.spare = limits.disk.free;
         }
         let before = std::mem::replace(&mut ctx.limits, limits);
         // Liveness: the reserve leaves space for the votes and entries that free the disk.
@@ -363,7 +366,8 @@ impl GroupMachine {
     }
 
     fn on_hello(&mut self, now: Instant, from: Member, envelope: &Envelope, hello: &Hello) {
-        let (node, id) = (&mut self.node, from.peer);
+        let node = &mut self.node;
+        let id = from.peer;
         let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
         let sender = (id, envelope.generation);
         let is_compatible =

@@ -119,7 +119,8 @@ impl Lifecycle {
         node: &mut LocalNode,
         stage: &mut Stage,
     ) -> Option<Ending> {
-        let (ctx, member) = (&node.ctx, stage.member());
+        let ctx = &node.ctx;
+        let member = stage.member();
         let is_durable = ctx.disk.is_persistent();
         if ctx.profile.intent.stays() {
             return None;

@@ -169,7 +169,8 @@ impl GroupMachine {
             Stage::Forming { .. } => self.wait_for_generation(),
             Stage::Replacing(_) | Stage::Stopped(..) => return Ok(()),
         }
-        let (node, stage) = (&mut self.node, &mut self.stage);
+        let node = &mut self.node;
+        let stage = &mut self.stage;
         self.lifecycle.advance_start(now, node, stage);
         match stage.active() {
             Some(member) => member.send_due_hellos(now, node),
@@ -229,7 +230,8 @@ impl GroupMachine {
     }
 
     fn end_transfer(&mut self) {
-        let (ctx, raft) = (&mut self.node.ctx, self.stage.raft());
+        let ctx = &mut self.node.ctx;
+        let raft = self.stage.raft();
         self.transfer.take_if(|it| it.report(self.now, ctx, raft));
     }
 
@@ -255,7 +257,8 @@ impl GroupMachine {
 
     /// Starts the strong read of the readiness check if one is due, and returns whether it did.
     fn check_readiness(&mut self) -> bool {
-        let (now, node) = (self.now, &mut self.node);
+        let now = self.now;
+        let node = &mut self.node;
         let leadership = self.stage.active().and_then(GroupMember::leadership);
         let timeout = node.ctx.config.query_timeout;
         let readiness = node.readiness.as_mut();
@@ -291,13 +294,15 @@ impl Machine for GroupMachine {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        (self.now, self.is_turn_open) = (now, true);
+        self.now = now;
+        self.is_turn_open = true;
         let result = self.on_input(now, input);
         self.follow(result);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        (self.now, self.is_turn_open) = (now, true);
+        self.now = now;
+        self.is_turn_open = true;
         if self.stage.participates()
             && let Some(fetch) = self.node.events.pending_fetch_mut()
         {
@@ -316,7 +321,8 @@ impl Machine for GroupMachine {
             let pending = deadlines.into_iter();
             pending.filter_map(|(at, label)| Some((at?, label))).min()
         }
-        let (node, stage) = (&self.node, &self.stage);
+        let node = &self.node;
+        let stage = &self.stage;
         let transfer = self.transfer.map(TransferRequest::deadline);
         let requests = earliest([
             (node.reads.poll_timeout(), "reads"),

@@ -23,8 +23,11 @@ impl GroupMachine {
     /// Returns the status of this member.
     #[must_use]
     pub fn status(&self) -> Status<'_> {
-        let (node, stage) = (&self.node, &self.stage);
-        let (ctx, replica, events) = (&node.ctx, stage.replica(), node.events.tracker());
+        let node = &self.node;
+        let stage = &self.stage;
+        let ctx = &node.ctx;
+        let replica = stage.replica();
+        let events = node.events.tracker();
         let has_log = stage.active().is_some_and(|it| it.has_current_log(node));
         // With this deliberate bug enabled, do not wait for the member's vote, because the wait
         // would hide the bug.
@@ -74,8 +77,10 @@ impl GroupMachine {
             member.describe(node, &mut status);
         }
         if ending.is_some() {
-            (status.role, status.leader) = (Role::Stopped, None);
-            (status.flags.is_catching_up, status.download_percent) = (false, None);
+            status.role = Role::Stopped;
+            status.leader = None;
+            status.flags.is_catching_up = false;
+            status.download_percent = None;
         }
         status
     }
@@ -110,7 +115,8 @@ impl GroupMachine {
     /// used again. `incarnation` must never have been used.
     #[must_use]
     pub fn departed_member(&self, incarnation: Incarnation) -> Option<DepartedMember> {
-        let (member, is_deleted) = (self.stage.member(), self.is_deleted());
+        let member = self.stage.member();
+        let is_deleted = self.is_deleted();
         (member.is_some() || is_deleted)
             .then(|| DepartedMember::new(&self.node, member, incarnation, is_deleted))
     }
@@ -233,8 +239,10 @@ impl GroupMachine {
     /// Handles a message from a client. A request that the leader cannot take now is dropped, and
     /// the client repeats it.
     pub fn handle_client(&mut self, now: Instant, id: ClientId, message: ClientMessage) {
-        (self.now, self.is_turn_open) = (now, true);
-        let (node, last) = (&mut self.node, self.stage.log().last().index);
+        self.now = now;
+        self.is_turn_open = true;
+        let node = &mut self.node;
+        let last = self.stage.log().last().index;
         let request = node.gateway.receive(&node.ctx.config, (id, message), last);
         if let Some((request, member)) = request.zip(self.stage.active_mut()) {
             member.submit_for_client(now, node, request);
@@ -244,7 +252,8 @@ impl GroupMachine {
     /// Returns the messages for the clients. Call this after the outputs of a turn are drained, and
     /// after the applied state has been published.
     pub fn take_client_messages(&mut self) -> Vec<(ClientId, GatewayMessage)> {
-        let (node, stage) = (&mut self.node, &self.stage);
+        let node = &mut self.node;
+        let stage = &self.stage;
         if node.gateway.is_empty() {
             return Vec::new();
         }

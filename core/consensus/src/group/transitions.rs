@@ -135,7 +135,8 @@ impl GroupMachine {
         let Some(member) = self.stage.member() else {
             return;
         };
-        let (left, node) = (member.generation(), &mut self.node);
+        let left = member.generation();
+        let node = &mut self.node;
         if member.raft().leader().is_some() {
             node.ctx.event(Event::Leader(Term::ZERO, None));
         }
@@ -153,7 +154,8 @@ impl GroupMachine {
 
     /// Queues and publishes the events of the current replica.
     pub(super) fn record_events(&mut self) {
-        let (node, stage) = (&mut self.node, &self.stage);
+        let node = &mut self.node;
+        let stage = &self.stage;
         if let Err(reason) = node
             .events
             .record(&mut node.ctx, stage.replica(), stage.log())

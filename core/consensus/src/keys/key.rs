@@ -389,7 +389,8 @@ mod tests {
 
     #[test]
     fn group_id_depends_on_the_key_and_the_write_verifier() {
-        let (key, other) = (GroupKey::from_bytes([1; 32]), GroupKey::from_bytes([2; 32]));
+        let key = GroupKey::from_bytes([1; 32]);
+        let other = GroupKey::from_bytes([2; 32]);
         let writers = [3, 4].map(|byte| WriteVerifier::from_bytes([byte; 32]));
         let ids = [
             key.group_id(None),

@@ -143,6 +143,7 @@ impl LogClock {
         let tick = Payload::Tick(time, Box::new(event_limits(node, replica).0));
         raft.record_input(&node.ctx, now, true);
         raft.append_own(&mut node.ctx, tick);
-        (self.tick, self.ticked_at) = (raft.last(), time.elapsed);
+        self.tick = raft.last();
+        self.ticked_at = time.elapsed;
     }
 }

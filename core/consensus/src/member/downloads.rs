@@ -211,7 +211,8 @@ impl Downloads {
         download: CatchUp,
     ) {
         self.current = Download::Refresh(download);
-        (self.refresh_at, self.refreshed_at) = (now + config.election_timeout, commit);
+        self.refresh_at = now + config.election_timeout;
+        self.refreshed_at = commit;
     }
 
     /// Sends the next requests of the refresh, and returns its snapshot once that is complete.

@@ -205,7 +205,8 @@ impl GroupMember {
         from: Member,
         (envelope, hello): (&Envelope, &Hello),
     ) {
-        let (ctx, raft) = (&mut node.ctx, &mut self.raft);
+        let ctx = &mut node.ctx;
+        let raft = &mut self.raft;
         if let Some(voters) = raft.prune_rolled_back() {
             node.handshakes.forget_runs(ctx, voters);
         }
@@ -369,7 +370,8 @@ impl GroupMember {
         message: Message,
     ) -> Result<(), StopReason> {
         let is_pre = matches!(message, Message::PreVote(_));
-        let (raft, ctx) = (&mut self.raft, &mut node.ctx);
+        let raft = &mut self.raft;
+        let ctx = &mut node.ctx;
         match message {
             Message::PreVote(request) | Message::RequestVote(request) => {
                 // A member that has promised to leave its generation must not keep the generation
@@ -498,7 +500,8 @@ impl GroupMember {
             return self.on_member_message(now, node, from, heartbeat);
         }
         self.report_missing_events(node);
-        let (commit, first_retained) = (append.commit, append.first_retained);
+        let commit = append.commit;
+        let first_retained = append.first_retained;
         if is_left_behind(&node.ctx, &self.raft) {
             // Entries without space count as compacted. The leader then stops sending them, and
             // this member waits for a snapshot that fits.
@@ -559,7 +562,8 @@ impl GroupMember {
             is_canonical: self.replica().is_canonical(),
             buffer_len: download_buffer_len(&node.ctx),
         };
-        let (sources, leader) = (self.sources(node), (leader.peer, first_retained));
+        let sources = self.sources(node);
+        let leader = (leader.peer, first_retained);
         let is_left_behind = is_left_behind(&node.ctx, &self.raft);
         (self.downloads).fill(
             now,

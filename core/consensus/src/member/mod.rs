@@ -223,7 +223,8 @@ impl GroupMember {
         if !self.raft.accepts_commands() {
             return false;
         }
-        let (log, applied) = (self.raft.log(), self.applied());
+        let log = self.raft.log();
+        let applied = self.applied();
         applied.status.is_open()
             && self
                 .confirmation
@@ -318,7 +319,8 @@ impl GroupMember {
 
     pub(crate) fn send_due_hellos(&self, now: Instant, node: &mut LocalNode) {
         node.send_due_hellos(now, |node, id, hello: &mut Hello| {
-            let (ctx, applied) = (&node.ctx, self.applied());
+            let ctx = &node.ctx;
+            let applied = self.applied();
             let theirs = ctx.peers.get(&id).and_then(|peer| peer.generation);
             hello.options = node.shared_options(applied.rules);
             hello.recovered = self.raft.recovered();
@@ -336,7 +338,9 @@ impl GroupMember {
         if self.raft.last().index == Index::ZERO {
             return node.report_claim(Claim::None);
         }
-        let (generation, epoch, applied) = (self.generation, self.epoch(), self.applied());
+        let generation = self.generation;
+        let epoch = self.epoch();
+        let applied = self.applied();
         let unconfirmed = self.confirmation.requested(self.raft.log(), applied);
         let is_reported = matches!(node.claim(), Claim::Member(it)
             if (it.generation, it.epoch, it.unconfirmed) == (generation, epoch, unconfirmed));
@@ -399,7 +403,8 @@ impl GroupMember {
         now: Instant,
         node: &LocalNode,
     ) -> Option<(Instant, &'static str)> {
-        let (ctx, raft) = (&node.ctx, &self.raft);
+        let ctx = &node.ctx;
+        let raft = &self.raft;
         let abandoned_at = self.merging.abandoned_at(&ctx.config);
         let all = [
             (

@@ -182,7 +182,8 @@ impl Replacement {
                 lacks_backup: false,
             } => {
                 node.ctx.write_backups(replica.take_replaced());
-                (self.captured, self.stage) = (state, ReplacementStage::BackUp(replica));
+                self.captured = state;
+                self.stage = ReplacementStage::BackUp(replica);
                 return Ok(None);
             }
             StateOutcome::Captured { .. } => {
@@ -252,7 +253,8 @@ impl Replacement {
         snapshot: &Snapshot,
         replica: Replica,
     ) -> Box<GroupMember> {
-        let (manifest, ctx) = (&snapshot.manifest, &mut node.ctx);
+        let manifest = &snapshot.manifest;
+        let ctx = &mut node.ctx;
         if self.former.raft.leader().is_some() {
             ctx.event(Event::Leader(Term::ZERO, None));
         }
@@ -269,7 +271,9 @@ impl Replacement {
         // The creator votes for itself in a term that no other member knows yet.
         let vote = matches!(self.goal, Goal::Recover(_)).then(|| ctx.me());
         ctx.persist(|hard| {
-            (hard.term, hard.vote, hard.is_suspended) = (manifest.position.term, vote, false);
+            hard.term = manifest.position.term;
+            hard.vote = vote;
+            hard.is_suspended = false;
             if let Goal::Switch(switch) = &self.goal
                 && let SwitchReason::Sealed(seal) = switch.target.reason
             {
@@ -289,12 +293,14 @@ impl Replacement {
 
     /// Ends the requests of the former member, and reports the change of generation.
     fn report(&mut self, now: Instant, node: &mut LocalNode, member: &mut GroupMember) {
-        let (into, former) = (member.generation, self.former.replica());
+        let into = member.generation;
+        let former = self.former.replica();
         let parent = Version {
             generation: self.former.generation,
             index: former.applied().index,
         };
-        let (owner, state) = (node.session_owner(), self.captured.take());
+        let owner = node.session_owner();
+        let state = self.captured.take();
         let (ancestor, reason) = match &self.goal {
             Goal::Switch(switch) => (switch.ancestor, Some(switch.target.reason)),
             Goal::Recover(start) => (Some(start.ancestor), None),

@@ -102,7 +102,8 @@ impl GroupMember {
     }
 
     pub(super) fn reply_not_leader(&self, ctx: &mut Context, to: Member) {
-        let (term, leader) = (self.raft.term(), self.raft.leader());
+        let term = self.raft.term();
+        let leader = self.raft.leader();
         ctx.send(to.peer, Message::NotLeader { term, leader });
     }
 
@@ -205,7 +206,8 @@ impl GroupMember {
     }
 
     pub(super) fn append_deletion(&mut self, node: &mut LocalNode) {
-        let (commit, last) = (self.raft.commit(), self.raft.last().index);
+        let commit = self.raft.commit();
+        let last = self.raft.last().index;
         if self.accepts_commands(node) && !self.has_deletion(commit, last) {
             self.raft.append_own(&mut node.ctx, Payload::Deleted);
         }
@@ -260,7 +262,8 @@ impl GroupMember {
             }
             (Forwarded::Commands(batch), true) => self.append_commands(now, node, batch),
             (Forwarded::Open(owner), false) => {
-                let (run, client) = (owner.run, Some(owner.member.peer));
+                let run = owner.run;
+                let client = Some(owner.member.peer);
                 node.ctx
                     .send_to(leader, Message::OpenSession { run, client });
             }

@@ -142,7 +142,8 @@ impl TimeEstimate {
             .min(reported.map_or(u64::MAX, |it| it.downtime));
         if let Some((logged, anchor)) = self.logged().zip(self.anchor(now)) {
             let anchor = ClockAnchor(anchor.0.saturating_add(downtime), anchor.1);
-            (self.own, self.has_restarted) = (Some((logged, anchor)), false);
+            self.own = Some((logged, anchor));
+            self.has_restarted = false;
         }
     }
 

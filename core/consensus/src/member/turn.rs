@@ -61,7 +61,8 @@ impl GroupMember {
         self.complete_reads(node);
         node.reads.expire(now, &mut node.ctx.outputs);
 
-        let (ctx, events) = (&mut node.ctx, node.events.tracker_mut());
+        let ctx = &mut node.ctx;
+        let events = node.events.tracker_mut();
         self.snapshots
             .advance(now, ctx, (&self.raft, &mut self.applier), events);
         self.snapshots
@@ -147,7 +148,8 @@ impl GroupMember {
     /// Starts to create a generation that continues from this member's entire log. Its only voter
     /// is this node, in a new incarnation.
     fn begin_recovery(&self, node: &mut LocalNode, decision: RecoveryDecision) -> Result<(), Exit> {
-        let (ctx, raft) = (&mut node.ctx, &self.raft);
+        let ctx = &mut node.ctx;
+        let raft = &self.raft;
         // Safety: a deletion above the commit index may have been acknowledged, like any command.
         if self.has_deletion(raft.commit(), raft.last().index)
             && !mutant!(ctx.config, DeletionLostInRecovery)
@@ -259,7 +261,8 @@ impl GroupMember {
         if !ctx.is_passive || self.applier.unrestored().is_some() {
             return false;
         }
-        let (commit, is_repairing) = (self.raft.commit(), self.snapshots.is_repairing());
+        let commit = self.raft.commit();
+        let is_repairing = self.snapshots.is_repairing();
         let is_long = self.applier.backlog() >= self.snapshots.distance(ctx)
             || commit.0.saturating_sub(self.applied().index.0) >= ctx.config.snapshot_interval;
         let has_grown = is_long && self.downloads.has_grown_since_refresh(commit);
@@ -288,7 +291,8 @@ impl GroupMember {
             is_canonical: false,
             buffer_len: download_buffer_len(&node.ctx),
         };
-        let (config, sources) = (&node.ctx.config, self.refresh_sources(node));
+        let config = &node.ctx.config;
+        let sources = self.refresh_sources(node);
         let leader = self.leader_peer().unwrap_or(node.ctx.me().peer);
         let download = CatchUp::of_snapshot(now, config, &gap, &sources, leader);
         self.downloads
@@ -394,7 +398,8 @@ impl GroupMember {
     /// The member stores the snapshot before it restores the state, as etcd does. The snapshot is
     /// committed, and the member can then acknowledge further entries while the restore waits.
     fn install(&mut self, now: Instant, node: &mut LocalNode, downloaded: DownloadedSnapshot) {
-        let (ctx, snapshot) = (&mut node.ctx, Arc::clone(&downloaded.snapshot));
+        let ctx = &mut node.ctx;
+        let snapshot = Arc::clone(&downloaded.snapshot);
         // A passive member compacts its log only once the snapshot is durable.
         let is_refresh = ctx.is_passive && downloaded.position().index <= self.raft.commit();
         let keeps_log = is_refresh || self.raft.install(ctx, now, &snapshot.manifest);
@@ -437,7 +442,8 @@ impl GroupMember {
         {
             self.raft.step_down(&mut node.ctx, now);
         }
-        let (before, generation) = (self.replica().applied().index, self.generation);
+        let before = self.replica().applied().index;
+        let generation = self.generation;
         let mut report = |applied| {
             node.gateway.applied(generation, &applied);
             node.calls.client_mut().applied(now, generation, applied);

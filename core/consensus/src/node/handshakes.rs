@@ -454,7 +454,8 @@ impl Handshakes {
         received: &ReceivedHello<'_>,
         is_ancestor: bool,
     ) -> bool {
-        let (sender, hello) = (received.sender, received.hello);
+        let sender = received.sender;
+        let hello = received.hello;
         let is_sealed = |of| ctx.hard_state().seal_of(&of).is_some();
         let has_ended = is_ancestor || received.generation.is_some_and(is_sealed);
         let (Some(peer), Some(handshake)) = (

@@ -96,8 +96,10 @@ mod tests {
 
     #[test]
     fn each_leadership_requires_its_own_read() {
-        let (mut readiness, mut reads) = (ReadinessCheck::default(), PendingReads::new(0));
-        let (first, second) = (leadership(1), leadership(2));
+        let mut readiness = ReadinessCheck::default();
+        let mut reads = PendingReads::new(0);
+        let first = leadership(1);
+        let second = leadership(2);
         assert!(!readiness.update(NOW, None, &mut reads, TIMEOUT));
         assert!(readiness.update(NOW, Some(first), &mut reads, TIMEOUT));
         assert!(!readiness.update(NOW, Some(first), &mut reads, TIMEOUT));
@@ -124,7 +126,8 @@ mod tests {
 
     #[test]
     fn a_read_that_times_out_is_repeated_and_not_reported() {
-        let (mut readiness, mut reads) = (ReadinessCheck::default(), PendingReads::new(0));
+        let mut readiness = ReadinessCheck::default();
+        let mut reads = PendingReads::new(0);
         let current = Some(leadership(1));
         assert!(readiness.update(NOW, current, &mut reads, TIMEOUT));
         let mut outputs = VecDeque::new();

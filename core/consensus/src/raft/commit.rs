@@ -15,7 +15,8 @@ impl Raft {
     /// Commits the entries that a quorum has replicated (Ongaro and Ousterhout 2014, sections 5.3
     /// and 5.4).
     pub(crate) fn advance_commit(&mut self, ctx: &Context, now: Instant) {
-        let (commit, own) = (self.commit, ctx.disk.durable_last());
+        let commit = self.commit;
+        let own = ctx.disk.durable_last();
         let RoleState::Leader(leading) = &mut self.state else {
             return;
         };
@@ -97,7 +98,8 @@ impl Raft {
                 let deadline = now + timeout;
                 let (awaited, until) = held.get_or_insert((index, deadline));
                 if least >= *awaited {
-                    (*awaited, *until) = (index, deadline);
+                    *awaited = index;
+                    *until = deadline;
                 }
                 if now < *until {
                     index = least;

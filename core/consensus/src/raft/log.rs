@@ -219,12 +219,14 @@ impl Log {
     /// is empty.
     pub(crate) fn window_from(&self, end: Index, entries: u64, bytes: u64) -> Index {
         let lowest = end.0.saturating_sub(entries);
-        let (mut from, mut left) = (end.next(), bytes);
+        let mut from = end.next();
+        let mut left = bytes;
         while from.0 > lowest + 1
             && let Some(entry) = self.entry(from.previous())
             && let Some(rest) = left.checked_sub(Entry::memory_of(1, entry.size() as u64))
         {
-            (from, left) = (from.previous(), rest);
+            from = from.previous();
+            left = rest;
         }
         from
     }

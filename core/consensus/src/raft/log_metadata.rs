@@ -71,7 +71,9 @@ impl LogMetadata {
             return Ok(());
         }
         if write.reset {
-            (self.log, self.snapshot, self.staged) = (None, None, None);
+            self.log = None;
+            self.snapshot = None;
+            self.staged = None;
         }
         self.has_hard_state |= write.hard_state.is_some();
         if !self.has_hard_state {

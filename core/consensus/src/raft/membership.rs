@@ -61,7 +61,8 @@ impl Raft {
     /// Returns whether entries are waiting for the disk, and none has become durable for two
     /// election timeouts.
     fn is_disk_stuck(&mut self, ctx: &mut Context, now: Instant) -> bool {
-        let (durable, last) = (ctx.disk.durable_last(), self.log.last().index);
+        let durable = ctx.disk.durable_last();
+        let last = self.log.last().index;
         let RoleState::Leader(leading) = &mut self.state else {
             return false;
         };
@@ -222,7 +223,8 @@ impl Raft {
     /// needed a member that has crashed unnoticed. The same would happen if a leader that no longer
     /// hears the current majority sent it an entry that requires the leader's own minority.
     fn confirm_target(&mut self, target: Option<&BTreeSet<Member>>) -> bool {
-        let (me, current) = (self.me, self.log.configuration().clone());
+        let me = self.me;
+        let current = self.log.configuration().clone();
         let is_unchecked = mutant!(self.config, TargetUnconfirmed);
         let skips_current = mutant!(self.config, ChangeWithoutQuorum);
         let Some(leading) = self.leader_state_mut() else {
@@ -561,7 +563,9 @@ impl Raft {
         let Some(known) = progress.filter(|it| self.could_vote(it)) else {
             return false;
         };
-        let (known, me, configuration) = (known.joined_in, self.me, self.configuration().clone());
+        let known = known.joined_in;
+        let me = self.me;
+        let configuration = self.configuration().clone();
         let Some(leading) = self.leader_state_mut() else {
             return false;
         };

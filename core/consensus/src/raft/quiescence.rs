@@ -244,7 +244,8 @@ impl Raft {
     pub(crate) fn on_reachable(&mut self, ctx: &mut Context, now: Instant, id: PeerId) {
         if self.follows(id) && self.last_leader_contact.is_none() {
             // The peer may still lead, in which case its heartbeat arrives soon.
-            let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
+            let interval = self.config.heartbeat_interval;
+            let jitter = self.config.heartbeat_jitter;
             self.election_at = now + ctx.jittered(interval, jitter);
         }
     }

@@ -52,7 +52,8 @@ impl Raft {
             .is_some_and(|it| !it.reads.early.is_empty());
         let is_due = has_early && self.has_committed_in_term();
         if is_due && let RoleState::Leader(leading) = &mut self.state {
-            let (round, commit) = (leading.round + 1, self.commit);
+            let round = leading.round + 1;
+            let commit = self.commit;
             leading.is_round_due = true;
             let early = std::mem::take(&mut leading.reads.early);
             let waiting = early.into_iter().map(|reader| (round, commit, reader));

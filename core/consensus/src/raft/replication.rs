@@ -21,7 +21,9 @@ impl Raft {
     /// `may_quiesce` is set if nothing outside Raft prevents the group from quiescing.
     pub(crate) fn replicate(&mut self, ctx: &mut Context, now: Instant, may_quiesce: bool) {
         let interval = self.jittered_heartbeat(ctx, now);
-        let (commit, last, first_retained) = (self.commit, self.last(), self.log.first_retained());
+        let commit = self.commit;
+        let last = self.last();
+        let first_retained = self.log.first_retained();
         let is_quiet = self.is_quiet(now);
         let limits = &self.config.replication;
         let RoleState::Leader(leading) = &mut self.state else {
@@ -42,8 +44,11 @@ impl Raft {
         if is_heartbeat || is_round {
             leading.round += 1;
         }
-        let (from, run, generation) = (self.me.incarnation, ctx.run(), ctx.generation());
-        let (term, round) = (self.term, leading.round);
+        let from = self.me.incarnation;
+        let run = ctx.run();
+        let generation = ctx.generation();
+        let term = self.term;
+        let round = leading.round;
         let is_idle_round = is_heartbeat && is_quiet;
         let can_wait = |progress: &Progress| {
             is_idle_round && progress.matched == commit && progress.sent_commit == commit
@@ -187,7 +192,8 @@ impl Raft {
             RoleState::Leader(leading) => now >= leading.heartbeat_at,
             _ => false,
         };
-        let (interval, jitter) = (self.config.heartbeat_interval, self.config.heartbeat_jitter);
+        let interval = self.config.heartbeat_interval;
+        let jitter = self.config.heartbeat_jitter;
         is_due.then(|| {
             let missed_at = self.quorum_missed_at().filter(|at| *at > now);
             let next = now + ctx.jittered(interval, jitter);
@@ -323,7 +329,8 @@ impl Raft {
     /// Returns an index at which this member and the sender of `append` have committed different
     /// entries. That is possible only if voters have lost data without noticing it.
     pub(crate) fn contradiction(&self, append: &Append) -> Option<Index> {
-        let (base, committed) = (self.log.base(), self.commit.min(append.commit));
+        let base = self.log.base();
+        let committed = self.commit.min(append.commit);
         let entries = append.entries.iter().map(Entry::position);
         let positions = std::iter::once(append.previous).chain(entries);
         let mut committed = positions.take_while(|theirs| theirs.index <= committed);
@@ -367,7 +374,8 @@ impl Raft {
         if !self.follow(ctx, now, from, append.term, append.round) {
             return false;
         }
-        let (round, can_wait) = (append.round, append.can_wait);
+        let round = append.round;
+        let can_wait = append.can_wait;
         let lag = append.commit.0.saturating_sub(self.last().index.0);
         let is_far_behind = lag > self.config.replication.catch_up_entries;
         // Catch up from other members if the log is far behind, or if the leader has compacted the
@@ -496,7 +504,8 @@ impl Raft {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
         };
-        let (first, last) = (first.index, last.position());
+        let first = first.index;
+        let last = last.position();
         if first != self.commit.next() {
             return;
         }
@@ -614,7 +623,8 @@ mod tests {
             payload: Payload::Blank,
         };
         let (mut ctx, mut raft) = samples::member(&[blank(2, 2), blank(3, 2)]);
-        (raft.term, raft.commit) = (Term(2), Index(1));
+        raft.term = Term(2);
+        raft.commit = Index(1);
         let mut fetched = |entries: &[Entry], raft: &mut Raft| {
             raft.append_committed(&mut ctx, Instant::ZERO, entries.to_vec());
             raft.commit

@@ -30,7 +30,8 @@ impl Raft {
         hello: &Hello,
         is_new_run: bool,
     ) -> bool {
-        let (last, known) = (self.last().index, (hello.recovered, self.commit));
+        let last = self.last().index;
+        let known = (hello.recovered, self.commit);
         let is_certain = self.leader_state_mut().is_some_and(|leading| {
             leading.joined(now, member, last, is_new_run, (run, &hello.runs), known)
         });

@@ -267,7 +267,8 @@ impl Raft {
 
     /// Starts an empty log with the genesis entry, and votes for this member in term 1.
     pub(crate) fn append_genesis(&mut self, ctx: &mut Context, genesis: Genesis) {
-        (self.term, self.vote) = (Term(1), Some(self.me));
+        self.term = Term(1);
+        self.vote = Some(self.me);
         self.persist_vote(ctx);
         self.append_own(ctx, Payload::Genesis(Box::new(genesis)));
     }
@@ -394,7 +395,8 @@ impl Raft {
 
     /// Sets the election timer to `backoff` times the normal timeout.
     pub(super) fn set_election_timer(&mut self, ctx: &mut Context, now: Instant, backoff: u32) {
-        let (mut base, mut jitter) = (self.leader_timeout, self.config.election_timeout_jitter);
+        let mut base = self.leader_timeout;
+        let mut jitter = self.config.election_timeout_jitter;
         // The leader is unreachable, so a failed election is retried soon. The other voters may not
         // have detected the failure yet, or may have split their votes. The backoff allows for slow
         // replies.
@@ -403,7 +405,8 @@ impl Raft {
             && let soon = Backoff::exponential(soon, base).nth(election_attempts)
             && soon < base
         {
-            (base, jitter) = (soon, soon);
+            base = soon;
+            jitter = soon;
         }
         let factor = match ctx.profile.preference {
             LeadershipPreference::Reluctant { factor } => factor.max(1),

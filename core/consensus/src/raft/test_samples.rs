@@ -78,10 +78,8 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         machine: Rules::default().machine,
         supported_release: 1,
     };
-    let (local, rng) = (
-        (&identity, &MemberOptions::default()),
-        ChaCha8Rng::seed_from_u64(1),
-    );
+    let local = (&identity, &MemberOptions::default());
+    let rng = ChaCha8Rng::seed_from_u64(1);
     let mut ctx = Context::new(Config::default(), local, capabilities, None, rng);
     let genesis = Genesis {
         retention: crate::Retention::default(),

@@ -195,7 +195,8 @@ impl Raft {
     /// Sends `TimeoutNow` once the target has the whole log, or aborts the transfer at its
     /// deadline.
     pub(crate) fn advance_transfer(&mut self, ctx: &mut Context, now: Instant) {
-        let (last, timeout) = (self.log.last().index, self.config.election_timeout);
+        let last = self.log.last().index;
+        let timeout = self.config.election_timeout;
         let term = self.term;
         let RoleState::Leader(leading) = &mut self.state else {
             return;

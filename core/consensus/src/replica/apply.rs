@@ -203,7 +203,8 @@ impl Replica {
     /// Returns the first snapshot of a generation that continues the applied state, and continues
     /// from it like any other member. Returns `None` if the state could not be restored from it.
     pub(crate) fn start_generation(&mut self, start: &RecoveryStart) -> Option<Snapshot> {
-        let (ancestor, by_operator) = (start.ancestor, start.by_operator);
+        let ancestor = start.ancestor;
+        let by_operator = start.by_operator;
         let first = Frozen {
             generation: start.generation,
             position: start.position,
@@ -430,7 +431,8 @@ impl Replica {
     /// All members freeze at the same indexes, so that one snapshot can be fetched from several of
     /// them. They all count the same bytes, even if they started from another member's snapshot.
     pub(crate) fn is_snapshot_point(&self, entry: &Entry) -> bool {
-        let (rules, before) = (self.rules(), self.log_bytes);
+        let rules = self.rules();
+        let before = self.log_bytes;
         let after = before.saturating_add(entry.size() as u64);
         matches!(entry.payload, Payload::SnapshotPoint)
             || entry.index.0.is_multiple_of(rules.snapshot_interval)
@@ -522,7 +524,8 @@ impl Replica {
         context.release = self.rules.release;
         let backed_up = self.version().filter(|_| self.needs_backup());
         let session_bytes_max = self.rules().session_bytes_max;
-        let (config, state) = (&self.config, self.state.as_deref_mut().expect(LENT));
+        let config = &self.config;
+        let state = self.state.as_deref_mut().expect(LENT);
         let id = batch.session;
         if batch.commands.kind() == crate::CommandKind::Close {
             return self.sessions.close(id);
@@ -1499,7 +1502,8 @@ mod tests {
                 }
             }
             let Some(mut started) = started else { return Ok(()) };
-            let [restored, original] = [started.state(), whole.state()];
+            let restored = started.state();
+            let original = whole.state();
             prop_assert_eq!(restored.downcast::<TestList>(), original.downcast::<TestList>());
             prop_assert_eq!(&started.sessions, &whole.sessions);
             prop_assert_eq!(started.commands(), whole.commands());

@@ -521,7 +521,8 @@ impl SessionClient {
                 }
             }
             self.due += usize::from(!flight.due);
-            (flight.due, flight.outdated) = (true, true);
+            flight.due = true;
+            flight.outdated = true;
         }
     }
 
@@ -733,10 +734,13 @@ impl SessionClient {
 
     /// Builds batches from the queued commands, as long as the window allows.
     fn pack(&mut self, session: SessionId, has_lingered: bool, batches: &mut Vec<Batch>) {
-        let (mut parts, bytes_max) = (Vec::new(), BATCH_BYTES_MAX.min(self.window));
+        let mut parts = Vec::new();
+        let bytes_max = BATCH_BYTES_MAX.min(self.window);
         while self.may_pack(has_lingered) {
             let first = Sequence(self.front.0 + self.sent.len() as u64);
-            let (mut count, mut bytes, mut kind) = (0, 0, None);
+            let mut count = 0;
+            let mut bytes = 0;
+            let mut kind = None;
             while count < BATCH_COUNT_MAX
                 && bytes < bytes_max
                 && let Some(queued) = self.queue.pop_front()
@@ -749,7 +753,8 @@ impl SessionClient {
                     self.queue.push_front(queued);
                     break;
                 }
-                let (room, room_bytes) = (BATCH_COUNT_MAX - count, bytes_max - bytes);
+                let room = BATCH_COUNT_MAX - count;
+                let room_bytes = bytes_max - bytes;
                 let (packed, left) = queued.commands.split(room, room_bytes);
                 let calls = queued.first.0..queued.first.0 + u64::from(packed.count());
                 if !left.is_empty() {

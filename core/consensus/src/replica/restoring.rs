@@ -264,7 +264,8 @@ mod tests {
             &crate::EffectsState::default().encode(),
             &state.chunks(4).flatten().collect::<Vec<_>>(),
         );
-        let (first, second) = (bytes.slice(..5), bytes.slice(5..));
+        let first = bytes.slice(..5);
+        let second = bytes.slice(5..);
         member.command(b"undone");
         assert_eq!(member.part(0, &first), RestoreOutcome::Done);
         member.append(Payload::SnapshotPoint);

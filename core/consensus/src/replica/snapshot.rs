@@ -237,7 +237,8 @@ pub(super) fn parse(snapshot: &Snapshot) -> Result<ParsedSnapshot, InstallError>
     let sessions = sessions.map_err(|error| unreadable(&error))?;
     let stored = wire::take::<&[u8]>(&mut rest).and_then(wire::decode);
     let mut effects = EffectsState::default();
-    (effects.time, effects.lineage) = (header.time, header.lineage.clone());
+    effects.time = header.time;
+    effects.lineage = header.lineage.clone();
     effects.limits = header.limits;
     effects.restoring = header.restoring;
     effects.trimmed = header.first_event;

@@ -348,7 +348,8 @@ impl SnapshotEncoder {
             .fold(encoding.manifest.len, |len, it| len + it.1.len() as u64);
         if matches!(encoding.destination, Destination::Store(_)) && len > len_max(ctx) {
             // The rest is unknown, so the point is tried again only with much more space.
-            (self.encoding, self.too_large) = (None, Some((position, 2 * len)));
+            self.encoding = None;
+            self.too_large = Some((position, 2 * len));
             return discard_staged(ctx);
         }
         encoding.manifest.len = len;

@@ -282,7 +282,8 @@ impl SnapshotServer {
     /// Liveness: only a snapshot frees the log and the removed data. The size of that data is
     /// unknown, so any change leads to a snapshot once the node rejects commands.
     fn force_point(&mut self, now: Instant, ctx: &Context, applier: &mut Applier) -> bool {
-        let (replica, disk) = (applier.replica(), &ctx.limits.disk);
+        let replica = applier.replica();
+        let disk = &ctx.limits.disk;
         if !disk.is_tight()
             || ctx.is_passive
             || !applier.has_state()
@@ -301,7 +302,8 @@ impl SnapshotServer {
             return false;
         }
         let pause = Duration::from_millis(self.encoder.last_len() / BYTES_PER_PAUSE_MILLISECOND);
-        (self.paused_until, self.forced_at) = (Some(now + FULL_DISK_PAUSE + pause), log_bytes);
+        self.paused_until = Some(now + FULL_DISK_PAUSE + pause);
+        self.forced_at = log_bytes;
         applier.replica_mut().freeze();
         true
     }
@@ -540,7 +542,8 @@ impl SnapshotServer {
         if covered == Index::ZERO || ctx.disk.is_deferred() {
             return;
         }
-        let (log, distance) = (raft.log(), self.distance(ctx));
+        let log = raft.log();
+        let distance = self.distance(ctx);
         let sizes = match ctx.limits.disk.is_tight() {
             true => (distance, 0),
             // Only the entries above the snapshot make snapshots rarer, so the entries below it

@@ -147,7 +147,8 @@ impl SnapshotWriter {
         if !self.is_durable {
             return Some(keep.previous());
         }
-        let (mut through, mut bytes) = (log.first_retained().previous(), 0);
+        let mut through = log.first_retained().previous();
+        let mut bytes = 0;
         for _ in 0..COMPACTION_ENTRIES_MAX {
             through = through.next();
             bytes += log.entry(through).map_or(0, crate::Entry::size);

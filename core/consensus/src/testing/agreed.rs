@@ -298,10 +298,8 @@ impl GenerationHistory {
                 is_next,
                 "joint consensus: at {index}, {configuration:?} follows {before:?}"
             );
-            let (old, new) = (
-                before.new_voters().count(),
-                configuration.new_voters().count(),
-            );
+            let old = before.new_voters().count();
+            let new = configuration.new_voters().count();
             let may_go = |it: &Member| {
                 departures.leaving.contains(&it.peer) || departures.removed.contains(&it.peer)
             };

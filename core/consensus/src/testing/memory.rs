@@ -365,7 +365,8 @@ mod tests {
 
     #[test]
     fn groups_are_isolated_and_deleted_individually() {
-        let (a, b) = (GroupId::from("a"), GroupId::from("b"));
+        let a = GroupId::from("a");
+        let b = GroupId::from("b");
         let mut store = InMemoryStorage::new();
         for (group, boot) in [(a, 1), (b, 2)] {
             let first = Write {

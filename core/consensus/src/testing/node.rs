@@ -57,7 +57,8 @@ impl<S: ReplicatedState> Boot<S> {
         now: Instant,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine, RestoreError> {
-        let (identity, state) = (self.identity, Box::new(self.state));
+        let identity = self.identity;
+        let state = Box::new(self.state);
         let machine = GroupMachine::new(
             now,
             identity,

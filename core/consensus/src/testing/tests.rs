@@ -54,7 +54,8 @@ fn configure(configurations: &[Configuration], departures: &Departures) -> Gener
 
 /// Returns the three configurations of a change from `old` to `new`.
 fn change(old: &[u8], new: &[u8]) -> [Configuration; 3] {
-    let (old, new) = (configuration(old), configuration(new));
+    let old = configuration(old);
+    let new = configuration(new);
     let joint = old.joint(&new.voters, |_| false);
     [old, joint, new]
 }
@@ -128,10 +129,8 @@ fn detects_leader_resuming_term_after_restart() {
 #[test]
 fn logs_may_differ_at_entries_of_different_terms() {
     let mut agreed = agreed();
-    let (blank, point) = (
-        entry(3, 2, Payload::Blank),
-        entry(3, 3, Payload::SnapshotPoint),
-    );
+    let blank = entry(3, 2, Payload::Blank);
+    let point = entry(3, 3, Payload::SnapshotPoint);
     agreed.record_append(member(1), &blank, None);
     agreed.record_append(member(2), &point, Some(Term(1)));
     agreed.record_append(member(2), &blank, Some(Term(2)));

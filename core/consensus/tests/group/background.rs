@@ -70,7 +70,8 @@ fn followers_elect_a_leader_during_a_slow_apply() {
 #[ignore = "slow; runs in the long tier"]
 fn a_member_that_cannot_keep_up_stops_accepting_entries_without_an_election() {
     let (mut net, leader) = blocking_group();
-    let (slow, term) = ((leader + 1) % 3, net.status(leader).term);
+    let slow = (leader + 1) % 3;
+    let term = net.status(leader).term;
     net.hooks.stalled.insert(slow);
     for call in 0..20 {
         let command = Bytes::from(vec![call as u8; COMMAND_LEN_MAX]);

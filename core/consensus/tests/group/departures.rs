@@ -263,7 +263,8 @@ fn remaining_members_stay_available_and_lose_no_writes() {
         .iter()
         .flat_map(|role| kinds.map(|kind| (*role, kind)))
         .collect();
-    let (mut available, mut failures) = (0, Vec::new());
+    let mut available = 0;
+    let mut failures = Vec::new();
     for storage in [Storage::InMemory, Storage::Durable] {
         for (members, observers) in [(1, 1), (2, 0), (2, 1), (3, 0), (4, 1), (5, 0)] {
             for (first, second) in all

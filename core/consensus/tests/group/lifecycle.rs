@@ -191,7 +191,8 @@ fn a_follower_is_ready_once_its_strong_read_completes_and_the_leader_clears_it()
         _ => None,
     });
     assert!(!subject.machine.status().flags.is_ready);
-    let (id, index) = (id.unwrap(), Index(1));
+    let id = id.unwrap();
+    let index = Index(1);
     let outputs = receive(&mut subject, A, Message::ReadIndexReply { id, index });
     assert!(outputs.is_empty(), "the read is internal: {outputs:?}");
     let status = subject.machine.status();
@@ -269,7 +270,8 @@ fn deliberate_bugs_are_detected() {
 #[test]
 fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     let (mut subject, _) = follower();
-    let (index, [own, other]) = (Index(1), [1, 2].map(|n| Digest::from_bytes([n; 32])));
+    let index = Index(1);
+    let [own, other] = [1, 2].map(|n| Digest::from_bytes([n; 32]));
     let holds = |digest| Message::StateDigest {
         index,
         digest: ReplicaDigest::State(0, digest),
@@ -340,7 +342,8 @@ fn idle_heartbeats_can_wait_and_the_round_of_a_strong_read_cannot() {
     subject.input(Input::Confirm(generation));
     let outputs = connect(&mut subject, A, generation);
     assert!(!acknowledge(&mut subject, outputs).contains(&true));
-    let (idle_at, mut can_wait) = (subject.now + 5 * SECOND, Vec::new());
+    let idle_at = subject.now + 5 * SECOND;
+    let mut can_wait = Vec::new();
     while subject.now < idle_at {
         let outputs = next_timeout(&mut subject);
         can_wait.extend(acknowledge(&mut subject, outputs));

@@ -107,7 +107,8 @@ smalti_base::deref_to!(Net, cluster: Cluster<Results>);
 type Single = Driver<GroupMachine>;
 
 fn boot(node: usize, config: Config, seed: u64) -> Boot<List> {
-    let (group, rng) = (GroupId::named("test"), ChaCha8Rng::seed_from_u64(seed));
+    let group = GroupId::named("test");
+    let rng = ChaCha8Rng::seed_from_u64(seed);
     Boot::new(group, peer(node), config, List::default(), rng)
 }
 

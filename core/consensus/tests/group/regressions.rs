@@ -75,7 +75,8 @@ fn follower_that_conflicts_at_the_leaders_first_index_catches_up() {
     let next = next.unwrap();
     let first_retained = |cluster: &Net| cluster.status(next).first_retained;
     let status = cluster.status(leader);
-    let (shared, last) = (status.commit, status.last.index);
+    let shared = status.commit;
+    let last = status.last.index;
     // Compact the new leader's log until its first retained index is one at which the old leader
     // has a conflicting entry.
     while first_retained(&cluster) <= shared.next() {

@@ -142,7 +142,8 @@ impl Conflicts {
                 let epoch = chosen.winner.map_or(epoch, |it| it.1.max(epoch));
                 chosen.summary.epoch = chosen.summary.epoch.max(epoch) + 1;
                 chosen.summary.overrules = Some(discard);
-                (chosen.winner, chosen.must_stay_closed) = (None, false);
+                chosen.winner = None;
+                chosen.must_stay_closed = false;
                 add(&format!("is resolved in favor of {keep}"), false, next);
             }
         }
@@ -162,7 +163,8 @@ impl Conflicts {
         }
         if !target.includes(ours.summary) {
             let epoch = ours.winner.map_or(0, |it| it.1).max(target.epoch);
-            (ours.winner, ours.must_stay_closed) = (Some((target.id, epoch)), true);
+            ours.winner = Some((target.id, epoch));
+            ours.must_stay_closed = true;
         }
         ours.is_sealed = !needs_operator;
         Some(next)

@@ -264,7 +264,8 @@ impl Interpreter {
         let kinds = ["apart", "observer", "probed", "named", "passive", "guarded"];
         let [apart, observes, is_probed, is_named, is_passive, is_guarded] =
             kinds.map(|it| words.contains(&it));
-        let (alias, uptime) = (value(words, "as")?, value(words, "uptime")?.unwrap_or(0));
+        let alias = value(words, "as")?;
+        let uptime = value(words, "uptime")?.unwrap_or(0);
         for word in words
             .iter()
             .filter(|word| !kinds.contains(word) && !word.contains('='))
@@ -276,7 +277,8 @@ impl Interpreter {
             self.backups.entry(node).or_default();
             let starts = u64::from(self.cluster.node_mut(node).starts());
             let rng = ChaCha8Rng::seed_from_u64((node as u64 + 1) * 1_000 + starts + 1);
-            let (group, state) = (GroupId::named("scripts"), List::default());
+            let group = GroupId::named("scripts");
+            let state = List::default();
             let state = state.with_signature(self.machine);
             let state = state.with_events_per_command(self.events_per_command);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
@@ -509,7 +511,8 @@ impl Interpreter {
 
     /// Submits the first step of a restore.
     fn restore_step(&mut self, node: usize) -> CommandResult {
-        let (after, bytes) = (0, Bytes::new());
+        let after = 0;
+        let bytes = Bytes::new();
         let step = RestoreStep::Part { after, bytes }.command();
         let calls = &mut self.cluster.hooks.calls;
         calls.push(Bytes::from_static(b"restore"));
@@ -610,7 +613,8 @@ impl Interpreter {
         let Some(machine) = self.cluster.machine(node) else {
             return format!("{} is down", name(node));
         };
-        let (status, node) = (machine.status(), name(node));
+        let status = machine.status();
+        let node = name(node);
         match subject {
             "status" => names.status(&status),
             "state" => format!("{node} {}", list(machine)),

@@ -145,7 +145,8 @@ fn difference(expected: &str, actual: &str) -> String {
     let actual: Vec<_> = actual.lines().collect();
     let same = |(one, other): &(&&str, &&str)| one == other;
     let head = expected.iter().zip(&actual).take_while(same).count();
-    let (left, right) = (&expected[head..], &actual[head..]);
+    let left = &expected[head..];
+    let right = &actual[head..];
     let tail = left.iter().rev().zip(right.iter().rev());
     let tail = tail.take_while(same).count();
     let mut text = String::new();

@@ -240,8 +240,10 @@ impl Names {
                 let floor = position(*floor);
                 let ordered = if forced.is_some() { ", ordered" } else { "" };
                 let promise = promise.as_ref().map_or_else(String::new, |promise| {
-                    let (left, ended) = (&promise.participants, &promise.ended);
-                    let (left, ended) = (self.members(left), self.members(ended));
+                    let left = &promise.participants;
+                    let ended = &promise.ended;
+                    let left = self.members(left);
+                    let ended = self.members(ended);
                     format!(", promise: left {left}, gone {ended}")
                 });
                 format!("{kind} of {of} floor {floor}{ordered}{promise}")
@@ -263,7 +265,8 @@ impl Names {
             |part| {
                 let lacks = if part.has_floor { "" } else { " lacks it" };
                 let named = self.members(&part.named);
-                let (last, commit) = (position(part.last), position(part.commit));
+                let last = position(part.last);
+                let commit = position(part.commit);
                 format!("last {last} commit {commit}{lacks} names {named}")
             },
         );

@@ -71,7 +71,8 @@ impl SparseRun {
     }
 
     fn random_step(&mut self, step: u32) {
-        let (one, other) = (self.node(), self.node());
+        let one = self.node();
+        let other = self.node();
         match self.below(16) {
             0..4 => self.command(&format!("execute n{one} c{step}")),
             4 => self.command(&format!("read n{one} r{step}")),

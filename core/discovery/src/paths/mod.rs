@@ -294,7 +294,8 @@ impl PathTable {
                 return PacketAction::Done;
             }
             forward.used_at = now;
-            let (to, len) = (forward.to, packet.len() as f64);
+            let to = forward.to;
+            let len = packet.len() as f64;
             let is_allowed = self.quota.get_mut(&from).is_some_and(|quota| {
                 quota.arrives_at = arrives_at;
                 quota.take(now, len)
@@ -459,7 +460,8 @@ impl RelayQuota {
 impl fmt::Debug for PathTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit the secrets.
-        let (peers, forwards) = (self.peers.len(), self.forwards.len());
+        let peers = self.peers.len();
+        let forwards = self.forwards.len();
         write!(f, "PathTable({peers} peers, {forwards} routes relayed)")
     }
 }
@@ -608,7 +610,8 @@ mod tests {
     #[test]
     fn relay_serves_only_the_two_ends() {
         let mut fixture = PathFixture::new();
-        let (now, mut none) = (fixture.now, Vec::new());
+        let now = fixture.now;
+        let mut none = Vec::new();
         let packet = |route| [&header(DATA, route)[..], &[0x40; 100]].concat();
         let mut take = |from: &str, packet: &[u8]| {
             fixture
@@ -633,7 +636,8 @@ mod tests {
     #[test]
     fn relay_follows_an_address_change() {
         let mut fixture = PathFixture::new();
-        let (now, elsewhere) = (fixture.now, "203.0.113.9:9");
+        let now = fixture.now;
+        let elsewhere = "203.0.113.9:9";
         fixture.relay.moved(at(A), at(elsewhere));
         let packet = |route| [&header(DATA, route)[..], &[0x40; 100]].concat();
         let mut take = |from: &str, route| {
@@ -651,7 +655,8 @@ mod tests {
     #[test]
     fn rate_limit_isolates_clients() {
         let mut fixture = PathFixture::new();
-        let (mut now, mut none) = (fixture.now, Vec::new());
+        let mut now = fixture.now;
+        let mut none = Vec::new();
         let packet = |route| [&header(DATA, route)[..], &[0x40; 1_200]].concat();
         let mut forwarded = 0;
         for _ in 0..10_000 {

@@ -56,7 +56,8 @@ impl RelayClientNode {
     }
 
     fn observe(&mut self, link: u64, address: &str) -> Vec<Output> {
-        let (link, address) = (LinkId(link), address.parse().unwrap());
+        let link = LinkId(link);
+        let address = address.parse().unwrap();
         self.handle(Input::Observed { link, address })
     }
 

@@ -67,7 +67,8 @@ mod tests {
     use super::*;
 
     fn assert_stopped_relay_is_avoided(mut usage: RelayUsage) {
-        let (relay, address) = (PeerId::from_bytes([1; 32]), ([10, 0, 0, 1], 1).into());
+        let relay = PeerId::from_bytes([1; 32]);
+        let address = ([10, 0, 0, 1], 1).into();
         usage.path_opened(relay, address);
         assert!(!usage.link_closed(relay, CloseCode::CANCELLED));
         assert!(!usage.catalog_changed(|_| true) && !usage.has_stopped(address));

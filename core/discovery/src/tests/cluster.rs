@@ -63,7 +63,8 @@ fn change_reaches_all_nodes_within_a_second() {
 fn departure_reaches_all_nodes_within_a_second() {
     let mut net = converged(2, 16);
     net.run(secs(20));
-    let (left, at) = (net.ids[5], net.now);
+    let left = net.ids[5];
+    let at = net.now;
     net.request(5, 1, Command::Leave);
     assert!(net.nodes[&left].has_left);
     assert_eq!(net.nodes[&left].done[&1], Ok(()));
@@ -438,10 +439,8 @@ fn catalogs_converge_after_random_churn() {
         let mut net = started(seed, size);
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
         for round in 0..80 {
-            let (a, b) = (
-                rng.random_range(1..size as u64) as usize,
-                rng.random_range(0..size as u64) as usize,
-            );
+            let a = rng.random_range(1..size as u64) as usize;
+            let b = rng.random_range(0..size as u64) as usize;
             match rng.random_range(0..8u64) {
                 0 if net.nodes.contains_key(&net.ids[a]) => net.crash(a),
                 0 | 1 if !net.nodes.contains_key(&net.ids[a]) => net.start(a, Some(0)),

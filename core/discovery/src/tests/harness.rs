@@ -133,7 +133,8 @@ impl TestNetwork {
 
     /// Partitions `a` from `b`, or heals that partition.
     pub(super) fn set_pair_partitioned(&mut self, a: usize, b: usize, is_partitioned: bool) {
-        let (a, b) = (self.ids[a], self.ids[b]);
+        let a = self.ids[a];
+        let b = self.ids[b];
         if is_partitioned {
             self.partitioned.extend([(a, b), (b, a)]);
             self.unlink(a, b, true);

@@ -217,7 +217,8 @@ fn stale_and_foreign_entries_are_rejected() {
 fn ages_accumulate_across_hops() {
     let entry = entry(1, 0, 0, 0, false);
     let at = |secs: u64| Instant::ZERO + Duration::from_secs(secs);
-    let (mut first, mut second) = (records(Instant::ZERO), records(Instant::ZERO));
+    let mut first = records(Instant::ZERO);
+    let mut second = records(Instant::ZERO);
     first.accept(at(100), entry.clone(), 0).unwrap();
     let passed = first.aged_of(at(300), entry.id()).unwrap();
     assert_eq!(passed.age_ms, 200_000);

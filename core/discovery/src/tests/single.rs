@@ -165,7 +165,8 @@ fn join_walk_is_forwarded_and_its_last_hop_dials_the_joiner() {
 #[test]
 fn shuffle_is_forwarded_and_its_reply_follows_the_reverse_path() {
     let mut single = SingleNode::with_neighbours(2);
-    let (left, right) = (peer(0).id, peer(1).id);
+    let left = peer(0).id;
+    let right = peer(1).id;
     let peers = vec![peer(7), peer(8)];
     let shuffle = Message::Shuffle {
         path: vec![left],
@@ -325,7 +326,8 @@ fn announcements_are_spread_around_their_interval() {
         .windows(2)
         .map(|pair| pair[1].since(pair[0]))
         .collect();
-    let (least, most) = (gaps.iter().min().unwrap(), gaps.iter().max().unwrap());
+    let least = gaps.iter().min().unwrap();
+    let most = gaps.iter().max().unwrap();
     assert!(
         *least >= Duration::from_millis(7_500) && *least < Duration::from_secs(9),
         "{least:?}"
@@ -464,7 +466,8 @@ fn assert_first_handshake_is_sampled(config: Config) {
     single
         .request(Command::Feed(entry(1, 0, 0, 0, false)))
         .unwrap();
-    let (peer, first) = (peer(1).id, Duration::from_millis(5));
+    let peer = peer(1).id;
+    let first = Duration::from_millis(5);
     for rtt in [first, 9 * first] {
         single.input(Input::Handshake { peer, rtt });
         assert_eq!(

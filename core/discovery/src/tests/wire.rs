@@ -218,7 +218,8 @@ proptest! {
             }));
             all
         };
-        let (left, right) = (make(&left), make(&right));
+        let left = make(&left);
+        let right = make(&right);
         let mut join = records(Instant::ZERO);
         for entry in left.iter().chain(&right) {
             join.accept(Instant::ZERO, entry.clone(), 0).unwrap();
@@ -369,7 +370,8 @@ fn turn_that_exceeds_the_peer_limit_is_a_protocol_violation() {
 fn one_peer_cannot_exhaust_incoming_sessions() {
     let mut pair = SyncPair::new(&[], &[]);
     let open = |pair: &mut SyncPair, number, peer| {
-        let (id, peer) = (SessionId::Incoming(number), PeerId::from_bytes([peer; 32]));
+        let id = SessionId::Incoming(number);
+        let peer = PeerId::from_bytes([peer; 32]);
         pair.with(0, |sessions, ctx| sessions.opened(ctx, id, peer));
         pair.sessions[0].peer(id) == Some(peer)
     };

@@ -227,7 +227,8 @@ impl Machine {
     /// Never panics, because the backoff parameters are valid constants.
     #[must_use]
     pub fn new(rng: ChaCha8Rng) -> Self {
-        let (first, max) = (Duration::from_secs(1), Duration::from_secs(30));
+        let first = Duration::from_secs(1);
+        let max = Duration::from_secs(30);
         Self {
             rng,
             backoff: Backoff::new(first, max, 0.5).expect("1 s is below 30 s"),
@@ -507,7 +508,8 @@ impl Machine {
             return;
         };
         if let Some(until) = admitted.filter(|until| !until.is_expired(self.wall.1)) {
-            (admission.refusals, admission.revalidate_at) = (0, None);
+            admission.refusals = 0;
+            admission.revalidate_at = None;
             self.decide(gate, peer, Decision::Admitted, until);
             return;
         }

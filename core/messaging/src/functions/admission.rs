@@ -173,7 +173,8 @@ impl Admission {
         if (self.is_full() && !call.may_wait) || !self.has_room(self.total, len) {
             return Err(CallRefusal::Busy);
         }
-        let (id, deadline) = (self.next_id, arrived + call.left.min(CALL_TIME_MAX));
+        let id = self.next_id;
+        let deadline = arrived + call.left.min(CALL_TIME_MAX);
         let admitted = AdmittedCall {
             caller,
             state: CallState::Arriving,
@@ -409,7 +410,8 @@ mod tests {
     const B: PeerId = PeerId::from_bytes([2; 32]);
 
     fn handler(runs_to_completion: bool) -> Admission {
-        let (max_concurrent, max_waiting) = (1, 2);
+        let max_concurrent = 1;
+        let max_waiting = 2;
         Admission::new(HandlerLimits {
             max_concurrent,
             max_waiting,
@@ -448,7 +450,8 @@ mod tests {
             handler.admit(START, A, &call(0, false)),
             Err(CallRefusal::Busy)
         );
-        let [second, third] = [submit(&mut handler), submit(&mut handler)];
+        let second = submit(&mut handler);
+        let third = submit(&mut handler);
         assert_eq!(
             handler.admit(START, A, &call(0, true)),
             Err(CallRefusal::Busy)
@@ -469,7 +472,8 @@ mod tests {
     #[test]
     fn a_queued_call_is_refused_in_time_for_its_caller() {
         let mut handler = handler(false);
-        let [running, queued] = [submit(&mut handler), submit(&mut handler)];
+        let running = submit(&mut handler);
+        let queued = submit(&mut handler);
         let timeout = START + 28 * SECOND - REFUSAL_MARGIN;
         assert_eq!(handler.poll_timeout(), Some(timeout));
         handler.remove(timeout, running);

@@ -192,7 +192,8 @@ impl Router {
     /// Ends the call. The call fails with `reason`, unless an earlier attempt may have run the
     /// function, in which case that attempt's error is reported.
     pub fn abort(&mut self, reason: Failure) {
-        (self.reason, self.is_over) = (reason, true);
+        self.reason = reason;
+        self.is_over = true;
     }
 
     /// Returns the next action.
@@ -307,7 +308,10 @@ impl Router {
         let peer = attempt.peer;
         self.running.remove(&peer);
         match attempt_error {
-            AttemptError::TimedOut => (self.loss, self.is_over) = (Some(Failure::TimedOut), true),
+            AttemptError::TimedOut => {
+                self.loss = Some(Failure::TimedOut);
+                self.is_over = true;
+            }
             // The handler is no longer a candidate.
             AttemptError::Unauthorized => {}
             AttemptError::Unreachable => self.exclude(peer),
@@ -320,7 +324,8 @@ impl Router {
                 pool.mark_full(now, peer);
                 self.full.insert(peer);
                 self.overflowing.extend(attempt.may_wait.then_some(peer));
-                (self.reason, self.may_succeed) = (Failure::Busy, true);
+                self.reason = Failure::Busy;
+                self.may_succeed = true;
             }
             AttemptError::Refused(refusal) => {
                 // Another handler may have other types, or accept other tickets.
@@ -330,7 +335,8 @@ impl Router {
                 }
             }
             AttemptError::Lost(failure) => {
-                (self.attempts, self.loss) = (self.attempts + 1, Some(failure));
+                self.attempts = self.attempts + 1;
+                self.loss = Some(failure);
                 // Safety: a function that is not idempotent must not run twice.
                 let may_run_again = self.options.is_idempotent || mutant!(pool, LostCallRetried);
                 if may_run_again && pool.spend_retry() {

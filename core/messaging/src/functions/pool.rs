@@ -105,15 +105,18 @@ impl Handler {
     fn measure(&mut self, now: Instant, latency: Duration, has_succeeded: bool) {
         let estimate = self.latency(now);
         if latency > estimate {
-            (self.latency, self.measured_at) = (latency, now);
+            self.latency = latency;
+            self.measured_at = now;
         } else if has_succeeded {
-            (self.latency, self.measured_at) = ((estimate * 7 + latency) / 8, now);
+            self.latency = (estimate * 7 + latency) / 8;
+            self.measured_at = now;
         }
     }
 
     fn count(&mut self, has_failed: bool) {
         if self.results == RESULTS_MAX {
-            (self.results, self.failures) = (self.results / 2, self.failures / 2);
+            self.results = self.results / 2;
+            self.failures = self.failures / 2;
         }
         self.results += 1;
         self.failures += u64::from(has_failed);
@@ -228,7 +231,8 @@ impl Pool {
             let handler = self.handlers.entry(**peer).or_default();
             let is_due = handler.recheck_at <= now;
             if is_due {
-                (handler.recheck_at, handler.used_at) = (now + RECHECK_INTERVAL, now);
+                handler.recheck_at = now + RECHECK_INTERVAL;
+                handler.used_at = now;
             }
             is_due
         };

@@ -146,7 +146,8 @@ fn a_suspicion_moves_only_safe_work(mut pool: Pool) {
             },
             &PEERS,
         );
-        let (one, all) = (BTreeSet::from([attempt.peer]), BTreeSet::from(PEERS));
+        let one = BTreeSet::from([attempt.peer]);
+        let all = BTreeSet::from(PEERS);
         assert!(attempt.should_move(false, &suspecting(&one)));
         assert_eq!(
             attempt.should_move(true, &suspecting(&one)),
@@ -299,7 +300,8 @@ fn deliberate_bugs_are_detected() {
 
 #[test]
 fn removing_a_handler_moves_only_its_routes() {
-    let (mut pool, mut moved) = (pool(None), 0);
+    let mut pool = pool(None);
+    let mut moved = 0;
     for route in 0..=255 {
         let options = CallOptions {
             route: Some(Digest::of("test", &[&[route]])),

@@ -73,7 +73,8 @@ mod tests {
             let mut now = Instant::ZERO + Duration::from_secs(1);
             let mut sent: Vec<(Instant, usize)> = Vec::new();
             let start = now;
-            let (mut total, mut paused) = (0usize, Duration::ZERO);
+            let mut total = 0usize;
+            let mut paused = Duration::ZERO;
             for (len, pause_ms) in chunks {
                 let pause = Duration::from_millis(pause_ms);
                 now += pause;

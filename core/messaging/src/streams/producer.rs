@@ -898,7 +898,8 @@ mod tests {
                 ..Config::default()
             });
             handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
-            let (mut now, mut outputs) = (Instant::ZERO, Vec::new());
+            let mut now = Instant::ZERO;
+            let mut outputs = Vec::new();
             handle(&mut machine, now, Input::QueueFull);
             while outputs.is_empty() {
                 now = machine.poll_timeout().unwrap().0;
@@ -993,7 +994,8 @@ mod tests {
             let config = Config { max_consumers: 4, max_waiting: 3, has_history, ..Config::default() };
             let mut machine = machine(config);
             let mut now = Instant::ZERO;
-            let (mut live, mut reported) = (BTreeSet::new(), BTreeSet::new());
+            let mut live = BTreeSet::new();
+            let mut reported = BTreeSet::new();
             let mut waiting = BTreeSet::new();
             let mut ended = false;
             for (n, step) in steps.into_iter().enumerate() {

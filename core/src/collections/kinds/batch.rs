@@ -128,7 +128,8 @@ impl<C> PartialEq for Batch<C> {
 
 impl<C> fmt::Debug for Batch<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (count, len) = (self.operations.count(), self.operations.encoded_len());
+        let count = self.operations.count();
+        let len = self.operations.encoded_len();
         write!(f, "Batch({count} operations, {len} bytes)")
     }
 }

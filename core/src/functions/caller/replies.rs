@@ -137,11 +137,10 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
         if let Some(answer) = next.take() {
             return Ok(answer);
         }
-        let (core, attempt) = (&running.core, &running.attempt);
-        let (left, answer) = (
-            attempt.deadline.since(core.now()),
-            core.answer(attempt.peer, sent),
-        );
+        let core = &running.core;
+        let attempt = &running.attempt;
+        let left = attempt.deadline.since(core.now());
+        let answer = core.answer(attempt.peer, sent);
         let answer = Box::pin(core.functions.0.tasks.timeout(left, "reply", answer)).await;
         answer
             .ok_or(Failure::TimedOut)?

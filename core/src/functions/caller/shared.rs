@@ -104,7 +104,8 @@ impl CallerCore {
             .0
             .tasks
             .spawn("recheck a handler", async move {
-                let (liveness, runtime) = (shared.connections.liveness(), shared.tasks.runtime());
+                let liveness = shared.connections.liveness();
+                let runtime = shared.tasks.runtime();
                 let _watch = liveness.watch(peer, Traffic::Probes);
                 let probe = async {
                     let _connection = shared.connections.guard(peer, FUNCTIONS_ALPN).await;
@@ -206,7 +207,8 @@ impl CallerCore {
 
     /// Returns the state after updating it from the current catalog.
     pub(super) fn refreshed(&self) -> Arc<KnownHandlers> {
-        let (known, catalog) = (self.known(), self.functions.0.discovery.catalog());
+        let known = self.known();
+        let catalog = self.functions.0.discovery.catalog();
         if catalog.is_clone_of(&known.catalog) {
             return known;
         }

@@ -136,7 +136,9 @@ impl RunningAttempt {
         contents: &CallContents,
         stalled: &Notify,
     ) -> Result<(HandlerResponse, SentCall), AttemptError> {
-        let (core, attempt, mut sent) = (&*self.core, &self.attempt, None);
+        let core = &*self.core;
+        let attempt = &self.attempt;
+        let mut sent = None;
         // Safety: send the request only while the handler has a valid ticket, because the request
         // may be confidential. The ticket can expire while this node connects.
         let sending = while_admitted(
@@ -256,7 +258,8 @@ impl RunningAttempt {
     /// Watches the handler, and completes if the unsent request should move to another one.
     async fn suspected(&self, stalled: Option<&Notify>) {
         let is_sent = stalled.is_some();
-        let (liveness, mut watch) = (self.core.functions.0.connections.liveness(), None);
+        let liveness = self.core.functions.0.connections.liveness();
+        let mut watch = None;
         loop {
             let changed = self.core.next_change();
             let (should_move, has_others) = self.core.decide(|_, _, candidates| {

@@ -422,7 +422,8 @@ mod tests {
             effects: Bytes::new(),
             state: vec![Bytes::from("first"), Bytes::from("second")],
         };
-        let (group, machine) = ((GroupId::named(name), name), UniqueId::from("machine"));
+        let group = (GroupId::named(name), name);
+        let machine = UniqueId::from("machine");
         let info = BackupInfo::new(group, machine, WallTime::from_micros(5), &state, 0..0);
         let bytes = info.encode_with(state.state).to_vec();
         (info, bytes)
@@ -436,7 +437,8 @@ mod tests {
 
     #[test]
     fn concatenated_backups_are_read_in_turn() {
-        let (first, second) = (sample("prices"), sample("orders"));
+        let first = sample("prices");
+        let second = sample("orders");
         let bytes = [&first.1[..], &second.1].concat();
         let reader = &mut &bytes[..];
         assert_eq!(read(reader), Ok(first));
@@ -457,7 +459,8 @@ mod tests {
 
     #[test]
     fn the_records_of_another_backup_are_rejected() {
-        let ((_, prices), (_, orders)) = (sample("prices"), sample("orders"));
+        let (_, prices) = sample("prices");
+        let (_, orders) = sample("orders");
         let end_record = prices.len() - 21;
         let mixed = [&prices[..end_record], &orders[end_record..]].concat();
         assert_eq!(read(&mut &mixed[..]), Err(BackupError::Corrupt));

@@ -41,7 +41,8 @@ impl SkippedEntries {
         for line in text.lines() {
             let parsed = || {
                 let mut words = line.split(' ');
-                let (group, generation) = (words.next()?, words.next()?);
+                let group = words.next()?;
+                let generation = words.next()?;
                 let of = (group.parse().ok()?, Generation(generation.parse().ok()?));
                 Some((of, words.next()?.parse().ok()?))
             };

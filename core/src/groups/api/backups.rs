@@ -78,7 +78,8 @@ impl Groups {
                 effects: ours.machine.encode_effects(),
                 state: Vec::new(),
             };
-            let (state, events) = (ours.state, ours.machine.retained_events());
+            let state = ours.state;
+            let events = ours.machine.retained_events();
             Ok((state.signature(), state.freeze(), replaced, events))
         });
         let (name, (machine, frozen, replaced, (lineage, first))) = read.await?;
@@ -211,7 +212,8 @@ impl Groups {
         let missing = limits.map_or(0, |it| {
             it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
         });
-        let (machine, has_events) = (info.machine, !info.events().is_empty());
+        let machine = info.machine;
+        let has_events = !info.events().is_empty();
         let checked = self.read_state(group, Consistency::Weak, COMMAND_TIMEOUT, move |ours| {
             if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
@@ -366,7 +368,8 @@ impl RestoreSteps<'_> {
     ) -> Result<(), BackupError> {
         let mut rest = batches.into_iter().peekable();
         while let Some(first) = rest.next() {
-            let (after, mut len) = (*end, first.len_in_memory());
+            let after = *end;
+            let mut len = first.len_in_memory();
             let mut batches = vec![first];
             while let Some(next) = rest.next_if(|next| len + next.len_in_memory() <= PART_LEN) {
                 len += next.len_in_memory();

@@ -165,7 +165,8 @@ impl CommandQueue {
             let acquire = pin!(self.budget.acquire_many(permits));
             Budgeted::new(acquire).await.ok()?
         } else {
-            let (events, tasks) = (self.events.clone(), self.tasks.clone());
+            let events = self.events.clone();
+            let tasks = self.tasks.clone();
             let limits = (cost, self.command_timeout);
             let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, limits));
             let submitted = self

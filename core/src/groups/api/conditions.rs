@@ -197,7 +197,8 @@ impl GroupConditions {
     /// Resolves to [`Stopped`] if the group stops on this node before the condition is met.
     pub fn committed(&self) -> Committed {
         let before = self.status.get();
-        let (applied, changes) = (before.applied, before.generation_changes);
+        let applied = before.applied;
+        let changes = before.generation_changes;
         // The indexes of another generation can be lower.
         let has_advanced = move |status: &GroupStatus| {
             status.applied > applied || status.generation_changes != changes
@@ -389,11 +390,9 @@ mod tests {
     fn a_condition_completes_each_time_it_becomes_true() {
         let watched = watch::Sender::new(status(Role::Leader, Some(peer(1)), 3));
         let when = GroupConditions::new(watched.clone());
-        let (mut led, mut changed, mut more) = (
-            when.leader_elected(),
-            when.leader_changed(),
-            when.committed(),
-        );
+        let mut led = when.leader_elected();
+        let mut changed = when.leader_changed();
+        let mut more = when.committed();
         assert!(is_ready(&mut led) && !is_ready(&mut led));
         assert!(!is_ready(&mut changed) && !is_ready(&mut more));
         watched.send_replace(status(Role::Follower, None, 3));
@@ -420,7 +419,8 @@ mod tests {
     fn leader_conditions_return_each_new_leader_and_then_the_stop_reason() {
         let watched = watch::Sender::new(status(Role::Follower, None, 3));
         let when = GroupConditions::new(watched.clone());
-        let (mut elected, mut changed) = (when.leader_elected(), when.leader_changed());
+        let mut elected = when.leader_elected();
+        let mut changed = when.leader_changed();
         for (leader, is_elected, is_changed) in [
             (Some(1), true, true),
             (Some(1), false, false),

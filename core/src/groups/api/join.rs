@@ -97,14 +97,16 @@ impl JoinOptions {
         let name = self.name_of(group);
         self.check_running_member(group, &replica)?;
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
-        let (mut claim, timeout) = (Claim::new(&self.groups, group), self.command_timeout);
+        let mut claim = Claim::new(&self.groups, group);
+        let timeout = self.command_timeout;
         let member = match claim
             .request(self.joiner, settings.clone(), self.join_only)
             .await
         {
             (Decision::Start(preference, retention, usage), _) => {
                 self.retention = retention;
-                (replica.preference, self.join_only) = (preference, !usage.may_create);
+                replica.preference = preference;
+                self.join_only = !usage.may_create;
                 self.start(group, access, settings, replica).await?
             }
             (Decision::Share, member) => member.expect("a running member is registered"),
@@ -207,10 +209,12 @@ impl JoinOptions {
         // There must be no `await` below. Only the worker removes the group from the bond
         // multiplexer, so a join that is cancelled before the worker starts would leave the group
         // registered there.
-        let (name, is_leaf) = (registration.name.clone(), machine.is_leaf());
+        let name = registration.name.clone();
+        let is_leaf = machine.is_leaf();
         let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)
             .map_err(|error| context("failed to announce the group", error))?;
-        let (key, multiplexer) = (self.key.clone(), node.multiplexer.clone());
+        let key = self.key.clone();
+        let multiplexer = node.multiplexer.clone();
         multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);
 
         let replaced = (store.as_ref().filter(|_| self.joiner != Joiner::Store))
@@ -364,7 +368,8 @@ impl JoinOptions {
 
     /// Adds the group to the node's group creation.
     fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
-        let (node, group) = (&self.groups.0, registration.group);
+        let node = &self.groups.0;
+        let group = registration.group;
         let settings = GroupSettings {
             name: registration.name.clone(),
             prover: Prover::new(&self.key, access, node.secret_key.clone()),
@@ -372,7 +377,8 @@ impl JoinOptions {
             join_only: self.join_only,
             needs_ticket: registration.gate.is_some(),
         };
-        let (gate, worker) = (registration.gate.clone(), registration.events.clone());
+        let gate = registration.gate.clone();
+        let worker = registration.events.clone();
         // Sending fails only if the group has stopped.
         let sink = Arc::new(move |output| drop(worker.send(Event::Creation(output))));
         node.creation.join(group, settings, gate, sink);
@@ -403,7 +409,8 @@ impl JoinOptions {
         if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
             state = state.skipping(node.skipped.of(group, generation).await);
         }
-        let (now, config) = (node.tasks.runtime().now(), self.config.clone());
+        let now = node.tasks.runtime().now();
+        let config = self.config.clone();
         let options = MemberOptions {
             application_version: Some(replica.version),
             is_reader: replica.preference.is_none(),
@@ -421,7 +428,8 @@ impl JoinOptions {
             .and_then(|stored| stored.snapshot.as_ref());
         let is_costly =
             snapshot.is_some_and(|snapshot| snapshot.decoding_cost() > config.inline_bytes_max);
-        let (state, rng) = (Box::new(state), self.groups.rng());
+        let state = Box::new(state);
+        let rng = self.groups.rng();
         let build =
             move || GroupMachine::new(now, identity, config, options, recovered, state, rng);
         let machine = if is_costly {
@@ -485,9 +493,11 @@ impl JoinOptions {
         guard: RegistryGuard,
         replaced: Option<GroupDescriptor>,
     ) {
-        let (group, multiplexer) = (parts.group, parts.multiplexer.clone());
+        let group = parts.group;
+        let multiplexer = parts.multiplexer.clone();
         let name = parts.name.clone();
-        let (key, worker) = (self.key, Box::new(GroupWorker::new(parts)));
+        let key = self.key;
+        let worker = Box::new(GroupWorker::new(parts));
         self.groups.0.tasks.spawn("group", async move {
             let WorkerExit {
                 store,
@@ -519,7 +529,8 @@ impl JoinOptions {
     /// Enables group creation once this node has a ticket that its own validators accept. If a node
     /// without a valid ticket created the group, no other node would join the group.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
-        let (local, creation) = (self.groups.0.local, self.groups.0.creation.clone());
+        let local = self.groups.0.local;
+        let creation = self.groups.0.creation.clone();
         gate.request_decision(&local);
         let mut decisions = gate.decisions();
         let tasks = &self.groups.0.tasks;

@@ -26,13 +26,15 @@ const PAUSE_SECONDS_MAX: u64 = 24 * 3_600;
 
 impl Groups {
     pub(super) fn start_maintenance(&self) {
-        let (tasks, resources) = (&self.0.tasks, &self.0.resources);
+        let tasks = &self.0.tasks;
+        let resources = &self.0.resources;
         let share = resources.cache_share.subscribe();
         tasks.spawn("distribute memory", self.clone().announce_limits(share));
         tasks.spawn("review groups", self.clone().review_groups());
         if let Some(store) = &resources.store {
             tasks.spawn("resume stored groups", self.clone().resume_stored_groups());
-            let (space, cramped) = (store.limits().subscribe(), resources.cramped.subscribe());
+            let space = store.limits().subscribe();
+            let cramped = resources.cramped.subscribe();
             tasks.spawn("announce free space", self.clone().announce_limits(space));
             tasks.spawn(
                 "announce needed space",
@@ -74,7 +76,8 @@ impl Groups {
 
     /// Notices space that another process or the removal of events has taken or freed.
     async fn measure_disk(self, store: Store) {
-        let (tasks, mut limits) = (&self.0.tasks, store.limits().subscribe());
+        let tasks = &self.0.tasks;
+        let mut limits = store.limits().subscribe();
         while let Some(disk) = self.0.skipped.disk().await {
             store.probe();
             let measure = move || (disk.usage(), disk.space());

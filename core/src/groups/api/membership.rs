@@ -137,7 +137,8 @@ impl LocalMember {
         // The worker of a stopped group ignores the request, so an old handle cannot delete a group
         // that the node has joined again.
         self.send_event(Event::Delete(self.command_timeout));
-        let (limit, ended) = (self.command_timeout, self.ended());
+        let limit = self.command_timeout;
+        let ended = self.ended();
         let in_time = self.tasks.timeout(limit, "delete group", ended).await;
         in_time.ok_or_else(|| {
             uncertain(

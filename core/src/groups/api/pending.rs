@@ -348,7 +348,8 @@ impl<C: CommandCodec> SubmittedMany<C> {
         let sent = commands.len() - refused.len();
         let outcomes =
             outcomes.unwrap_or_else(|| Outcomes::all(sent, &Outcome::Rejected(Rejection::Stopped)));
-        let (results, group) = (&mut self.results, &self.group);
+        let results = &mut self.results;
+        let group = &self.group;
         let mut commands = (0..).zip(commands);
         let mut refused = refused.into_iter().peekable();
         // Returns the next command that was sent, after recording the errors of unsent commands.

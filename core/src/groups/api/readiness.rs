@@ -70,10 +70,8 @@ impl Groups {
     /// Returns the status and the metrics of each group.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
         let store = self.0.resources.store.as_ref();
-        let (stall, is_full) = (
-            store.and_then(Store::stall),
-            store.is_some_and(Store::is_exhausted),
-        );
+        let stall = store.and_then(Store::stall);
+        let is_full = store.is_some_and(Store::is_exhausted);
         let pause = self.0.connections.liveness().last_pause();
         let resumed_at = pause.map_or(Instant::ZERO, |pause| pause.end);
         let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
@@ -121,13 +119,15 @@ impl Groups {
 
     /// Logs lasting problems that do not affect readiness, and ends the members that are unused.
     pub(super) async fn review_groups(self) {
-        let (mut under_replicated, mut leaderless) = (Streaks::default(), Streaks::default());
+        let mut under_replicated = Streaks::default();
+        let mut leaderless = Streaks::default();
         loop {
             self.sleep(REVIEW_INTERVAL, "review groups").await;
             self.abandon_unused_groups();
             let groups = self.metrics();
             for group in under_replicated.update(&groups, |it| it.is_under_replicated) {
-                let (replicas, voters) = (group.status.replicas, group.status.voters.len());
+                let replicas = group.status.replicas;
+                let voters = group.status.voters.len();
                 tracing::warn!(group = %group.name, replicas, voters, "group is under-replicated");
             }
             let lacks_leader = |it: &GroupMetrics| {

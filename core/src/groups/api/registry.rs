@@ -168,7 +168,8 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         setup.listener,
         setup.bonds,
     );
-    let (connections, discovery) = (setup.connections, setup.discovery);
+    let connections = setup.connections;
+    let discovery = setup.discovery;
     let name = setup.name.clone();
     let creation = Creation::start(&tasks, connections, discovery, name, setup.creation);
     let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
@@ -598,7 +599,8 @@ impl Groups {
             if !matches!(ending, Ending::Failed | Ending::Refused) {
                 return members.remove(&group);
             }
-            (joined.has_failed, joined.running) = (true, None);
+            joined.has_failed = true;
+            joined.running = None;
             None
         });
     }

@@ -231,7 +231,8 @@ impl<M: StateMachine> ClientService for MachineService<M> {
         Box::pin(async move {
             let unsupported =
                 || "the member has not called `GroupBuilder::serve_queries`".to_owned();
-            let (answer, query) = (self.0.ok_or_else(unsupported)?, query.to_vec());
+            let answer = self.0.ok_or_else(unsupported)?;
+            let query = query.to_vec();
             // A panic would stop this member, and the client would repeat its query at each other
             // one. A query cannot change the state, so the member can continue.
             let query = query::erase(move |it: &Adapter<M>| {

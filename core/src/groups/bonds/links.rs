@@ -181,7 +181,8 @@ pub(super) fn split(streams: StreamPair) -> (BondLinkHandle, BondLinkParts) {
     let (lease, control_send, control_frames) = streams.control.into_parts();
     let (_, bulk_send, bulk_frames) = streams.bulk.into_parts();
     let queues = [control_send, bulk_send].map(FrameQueue::new);
-    let (codes, closing) = (Arc::new(CloseCodes::default()), CancellationToken::new());
+    let codes = Arc::new(CloseCodes::default());
+    let closing = CancellationToken::new();
     let handle = BondLinkHandle {
         queues: queues.clone(),
         lease: lease.clone(),

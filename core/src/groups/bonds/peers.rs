@@ -14,7 +14,8 @@ pub(in crate::groups) fn changes(
 ) -> Vec<(PeerId, BTreeSet<GroupId>)> {
     let mut changes = Vec::new();
     for peer in now.touched_since(earlier) {
-        let (before, after) = (earlier.get(&peer), now.get(&peer));
+        let before = earlier.get(&peer);
+        let after = now.get(&peer);
         let in_groups = |entry: Option<&PeerEntry>| entry.is_some_and(|e| !e.groups().is_empty());
         let is_unchanged = match (before, after) {
             (Some(before), Some(after)) => after.has_same_content(before),
@@ -115,9 +116,11 @@ mod tests {
 
     #[test]
     fn each_change_of_a_group_member_is_reported_once() {
-        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
+        let mut node = TestPeer::new("node");
+        let mut peer = TestPeer::new("peer");
         let mut watch = CatalogDiffer(Catalog::default());
-        let (id, group) = (peer.id(), GroupId::from("g"));
+        let id = peer.id();
+        let group = GroupId::from("g");
         peer.changes(set("g"));
         node.receive_entry(&peer);
         assert_eq!(watch.changes(&node), [(id, vec![group])]);
@@ -169,7 +172,8 @@ mod tests {
 
     #[test]
     fn refreshed_entry_is_not_a_change() {
-        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
+        let mut node = TestPeer::new("node");
+        let mut peer = TestPeer::new("peer");
         peer.changes(set("g"));
         node.receive_entry(&peer);
         let mut watch = CatalogDiffer(node.machine.catalog().clone());
@@ -191,7 +195,8 @@ mod tests {
 
     #[test]
     fn departed_peer_is_in_no_group() {
-        let (mut node, mut peer) = (TestPeer::new("node"), TestPeer::new("peer"));
+        let mut node = TestPeer::new("node");
+        let mut peer = TestPeer::new("peer");
         peer.changes(set("g"));
         node.receive_entry(&peer);
         let mut watch = CatalogDiffer(node.machine.catalog().clone());

@@ -76,7 +76,8 @@ impl GroupAccess {
                 ReadPath::Member(service) => service,
                 ReadPath::Client(gateway) => return gateway.read(mode, query.into()).await,
             };
-            let (groups, queue) = (&access.groups, &*access.commands);
+            let groups = &access.groups;
+            let queue = &*access.commands;
             if mode == ReadMode::Strong {
                 queue.catch_up().await?;
             }

@@ -51,7 +51,8 @@ impl EventClient {
         lineage: &EventLineage,
         offset: u64,
     ) -> Option<EventBatch> {
-        let (epoch, next) = (EventEpoch::NONE, offset);
+        let epoch = EventEpoch::NONE;
+        let next = offset;
         let start = EventStart::At(EventPosition { epoch, next });
         let mut client = Self::new(
             groups.clone(),

@@ -121,7 +121,8 @@ pub(super) async fn send_events(
         Err(refusal) => return Ok(refusal),
     };
     queue(sender, &EventReply::Started(start))?;
-    let (mut next, mut is_live) = (start.next, false);
+    let mut next = start.next;
+    let mut is_live = false;
     let mut view = store.view.subscribe();
     // The commit index at the time of the last heartbeat.
     let mut committed = Index::ZERO;

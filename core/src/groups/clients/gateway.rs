@@ -119,11 +119,13 @@ impl GatewayStream {
         charge: impl Fn(usize),
     ) -> Result<GatewayRefusal, LinkError> {
         let runtime = self.member.tasks.runtime().clone();
-        let (mut timer, mut reports) = (Timer::new(runtime.clone()), Vec::new());
+        let mut timer = Timer::new(runtime.clone());
+        let mut reports = Vec::new();
         let mut confirmation = None;
         loop {
             if self.machine.start_confirmation() {
-                let (groups, member) = (self.groups.clone(), self.member.clone());
+                let groups = self.groups.clone();
+                let member = self.member.clone();
                 confirmation = Some(Box::pin(catch_up(groups, member)));
             }
             if let Some(refusal) = self.send_available(sender)? {
@@ -131,11 +133,10 @@ impl GatewayStream {
             }
             let unsent = sender.unsent();
             charge(unsent + receiver.buffered() + self.machine.cost());
-            let (has_room, accepts) = (
-                self.machine.has_room(unsent),
-                self.machine.accepts_messages(),
-            );
-            let (parts, watches) = (&mut self.results.1, &mut self.watches);
+            let has_room = self.machine.has_room(unsent);
+            let accepts = self.machine.accepts_messages();
+            let parts = &mut self.results.1;
+            let watches = &mut self.watches;
             let produced = poll_fn(|cx| match (parts.poll_recv(cx), &mut *watches) {
                 (Poll::Pending, Some(watches)) => watches.poll(cx).map(Either::Right),
                 (result, _) => result.map(Either::Left),
@@ -146,7 +147,8 @@ impl GatewayStream {
                     self.machine.flushed();
                 },
                 _ = timer.until(Some((self.machine.poll_timeout(), "health of a gateway"))) => {
-                    let (health, buffers) = (self.health(), (sender.unsent(), receiver.buffered()));
+                    let health = self.health();
+                    let buffers = (sender.unsent(), receiver.buffered());
                     if let Err(refusal) = self.machine.check(runtime.now(), health, buffers) {
                         return Ok(refusal);
                     }
@@ -338,8 +340,10 @@ impl GatewayStream {
         }
         let cancelled = CancellationToken::new();
         self.running.insert(id, cancelled.clone().drop_guard());
-        let (groups, member) = (self.groups.clone(), self.member.clone());
-        let (service, results) = (self.service.clone(), self.results.0.clone());
+        let groups = self.groups.clone();
+        let member = self.member.clone();
+        let service = self.service.clone();
+        let results = self.results.0.clone();
         let may_write = self.may_write;
         let read = async move {
             let output = ReadOutput::Remote(id, results.clone());

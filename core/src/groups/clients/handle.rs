@@ -104,7 +104,8 @@ impl ClientOptions {
             let (events, commands) = mpsc::unbounded_channel();
             let (reads, requests) = mpsc::unbounded_channel();
             let (state_sender, mut state) = watch::channel(ClientState::default());
-            let (tasks, closing) = (groups.0.tasks.clone(), groups.shutdown().child_token());
+            let tasks = groups.0.tasks.clone();
+            let closing = groups.shutdown().child_token();
             let queue = Arc::new(CommandQueue {
                 name: self.name,
                 status: watch::Sender::new(GroupStatus::new()),
@@ -401,7 +402,8 @@ impl Gateway {
             .send(ReadRequest::Start(id, kind, query, reply));
         let guard = ReadGuard(self.clone(), Some(id));
         async move {
-            let (mut guard, answer) = (guard, answer.await);
+            let mut guard = guard;
+            let answer = answer.await;
             guard.1 = None;
             answer.unwrap_or_else(|_| Err(QueryError::Stopped(guard.0.0.queue.stop_reason())))
         }
@@ -497,7 +499,8 @@ impl<M: StateMachine> GroupClient<M> {
             Consistency::Strong => ReadMode::Strong,
         };
         let answer = self.gateway.read(mode, encoded.freeze()).await?;
-        let (version, parts) = (answer.version, decode_parts::<Bytes>(answer)?);
+        let version = answer.version;
+        let parts = decode_parts::<Bytes>(answer)?;
         let result =
             value::decode(&parts.concat()).map_err(|it| QueryError::Invalid(it.to_string()))?;
         Ok(Queried { version, result })

@@ -77,7 +77,8 @@ pub(super) async fn receive<T: DeserializeOwned>(
 
 /// Starts a task that serves requests until the node shuts down.
 pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
-    let (tasks, streams) = (groups.0.tasks.clone(), Arc::new(AtomicU64::new(0)));
+    let tasks = groups.0.tasks.clone();
+    let streams = Arc::new(AtomicU64::new(0));
     let respond = |link, request, permit| async move {
         let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
         if let Err(error) = respond(&groups, (id, link), &request, permit).await {
@@ -120,7 +121,8 @@ async fn respond(
     request: &ClientRequest,
     permit: Permit,
 ) -> Result<(), LinkError> {
-    let (peer, group) = (link.peer(), request.group);
+    let peer = link.peer();
+    let group = request.group;
     let (mut sender, mut receiver) = link.split();
     let session = session(groups, &**sender.connection(), group)?;
     let authorized = authorize(groups, (peer, &session), request).await;

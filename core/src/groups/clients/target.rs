@@ -91,7 +91,8 @@ impl ClientTarget {
         service: Service,
         watch: Option<PeerWatch>,
     ) -> Result<Result<MemberLink, FollowEnd>, LinkError> {
-        let (groups, group) = (&self.groups, self.group);
+        let groups = &self.groups;
+        let group = self.group;
         let (mut sender, mut receiver) = groups
             .0
             .connections

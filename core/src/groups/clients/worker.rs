@@ -117,7 +117,8 @@ impl ClientWorker {
         state: watch::Sender<ClientState>,
         search: MemberSearch,
     ) -> Self {
-        let (groups, timeout) = (&search.target.groups, queue.command_timeout);
+        let groups = &search.target.groups;
+        let timeout = queue.command_timeout;
         let random = u64::from_le_bytes(queue.tasks.runtime().seed("client").as_chunks().0[0]);
         Self {
             machine: ClientMachine::new(

@@ -52,12 +52,15 @@ pub(super) fn save(
     bytes: Bytes,
     creation: Creation,
 ) -> CancellationToken {
-    let (ended, spawner) = (CancellationToken::new(), tasks.clone());
+    let ended = CancellationToken::new();
+    let spawner = tasks.clone();
     let guard = ended.clone().drop_guard();
     // The node must not release its data directory while a write is in progress.
     tasks.spawn_until_done("save registrations", async move {
-        let (_guard, runtime) = (guard, spawner.runtime());
-        let (directory, contents) = (disk.clone(), bytes.clone());
+        let _guard = guard;
+        let runtime = spawner.runtime();
+        let directory = disk.clone();
+        let contents = bytes.clone();
         let write = move || files::replace(&*directory, NAME, &contents);
         match run_blocking(&**runtime, "write registrations", write).await {
             Some(Ok(())) => creation.input(Input::Saved),

@@ -148,7 +148,8 @@ impl CreationHost {
         }
         let cancel = CancellationToken::new();
         self.connecting.insert(peer, cancel.clone().drop_guard());
-        let (connections, creation) = (self.connections.clone(), self.creation.clone());
+        let connections = self.connections.clone();
+        let creation = self.creation.clone();
         self.tasks.spawn("connect to bootstrap peer", async move {
             match cancel.run_until_cancelled(connections.open(peer)).await {
                 Some(Ok(link)) => creation.push(Event::Opened(Box::new(link), LinkRole::Client)),
@@ -171,7 +172,8 @@ impl CreationHost {
             addresses: addresses.clone(),
             hosts: Vec::new(),
         });
-        let (connections, discovery) = (self.connections.clone(), self.discovery.clone());
+        let connections = self.connections.clone();
+        let discovery = self.discovery.clone();
         let creation = self.creation.clone();
         self.tasks.spawn("identify bootstrap peer", async move {
             match connections.identify(&at, Registrations::ALPN).await {
@@ -210,7 +212,8 @@ impl CreationHost {
                 }
                 return;
             };
-            let (tasks, creation) = (self.tasks.clone(), self.creation.clone());
+            let tasks = self.tasks.clone();
+            let creation = self.creation.clone();
             let check = deletions::authorize(claims, (id, gate), tasks, creation);
             let cancel = CancellationToken::new();
             group.checking = Some(cancel.clone().drop_guard());
@@ -313,7 +316,8 @@ impl driver::MachineHost for CreationHost {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Resolve(hosts) => {
-                let (connections, creation) = (self.connections.clone(), self.creation.clone());
+                let connections = self.connections.clone();
+                let creation = self.creation.clone();
                 self.tasks.spawn("resolve bootstrap peer", async move {
                     let found = connections.resolve_all(&hosts).await;
                     creation.input(Input::Resolved(hosts, found));
@@ -334,7 +338,8 @@ impl driver::MachineHost for CreationHost {
             Output::CloseSession(peer) => drop(self.links.remove(&(peer, LinkRole::Registrar))),
             Output::Save(stored) => {
                 if let Some(disk) = self.disk.clone() {
-                    let (bytes, creation) = (file::encode(&stored), self.creation.clone());
+                    let bytes = file::encode(&stored);
+                    let creation = self.creation.clone();
                     self.saved = Some(file::save(&self.tasks, disk, bytes, creation));
                 }
             }

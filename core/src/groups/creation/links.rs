@@ -72,7 +72,8 @@ pub(super) fn spawn(
     creation: Creation,
 ) -> RegistrationLink {
     let (queue, queued) = mpsc::channel(UNSENT_MAX);
-    let (closing, closed) = (CancellationToken::new(), CancellationToken::new());
+    let closing = CancellationToken::new();
+    let closed = CancellationToken::new();
     let connection = link.guard().connection().clone();
     let is_overdue = linger_expired(tasks.clone(), closing.clone(), connection);
     let (sender, receiver) = link.split();

@@ -50,7 +50,8 @@ pub(super) fn start(
             }
         });
     }
-    let (discovery, runtime) = (discovery.clone(), tasks.runtime().clone());
+    let discovery = discovery.clone();
+    let runtime = tasks.runtime().clone();
     tasks.spawn("rank bootstrap peers", async move {
         if !search.is_zero() {
             runtime

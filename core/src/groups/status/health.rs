@@ -297,7 +297,8 @@ mod tests {
         check(&status, Some("catching_up"), true);
         status.flags.awaits_vote = true;
         check(&status, Some("awaiting_vote"), true);
-        (status.flags.awaits_vote, status.is_online) = (false, true);
+        status.flags.awaits_vote = false;
+        status.is_online = true;
         check(&status, None, true);
         check(&status.after_stop(Stopped::Left), Some("stopped"), false);
 

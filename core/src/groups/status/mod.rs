@@ -184,7 +184,9 @@ impl GroupStatus {
     /// Returns the final status of a group that has stopped.
     pub(in crate::groups) fn after_stop(&self, reason: Stopped) -> Self {
         let mut flags = self.flags;
-        (flags.is_current, flags.is_ready, flags.awaits_vote) = (false, false, false);
+        flags.is_current = false;
+        flags.is_ready = false;
+        flags.awaits_vote = false;
         Self {
             role: Role::Stopped,
             leader: None,

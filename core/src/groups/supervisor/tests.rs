@@ -221,7 +221,8 @@ impl Node {
             (Progress::New, Op::Host) => {
                 let settings = Arc::new(settings(operation, config));
                 if self.supervisor.host("tenant/".into(), settings).is_ok() {
-                    (self.has_host, self.operations[index].1) = (true, Progress::Declared);
+                    self.has_host = true;
+                    self.operations[index].1 = Progress::Declared;
                 }
                 self.drain(config);
             }
@@ -379,7 +380,8 @@ fn deliberate_bugs_are_detected() {
 
 #[test]
 fn overlapping_prefixes_are_refused_only_within_a_family() {
-    let (mut supervisor, config) = (MemberSupervisor::default(), Config::default());
+    let mut supervisor = MemberSupervisor::default();
+    let config = Config::default();
     let mut host = |prefix: &str, family| {
         let mut settings = settings(Op::Host, &config);
         settings.family = Some(GroupId::named(family));

@@ -348,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_later_request_with_a_shorter_timeout_times_out_first() {
-        let (mut calls, now) = (calls(), Instant::ZERO);
+        let mut calls = calls();
+        let now = Instant::ZERO;
         let slow = calls.open((now, now, 10 * SECOND), 1, 1, oneshot::channel().0);
         let (fast, _answer) = open(&mut calls, 0, 1);
         assert_eq!(calls.handle_timeout(now + SECOND), fast);

@@ -88,7 +88,8 @@ impl GroupWorker {
             Job::Compute(job) => (false, self.compute("group: encode", job)),
             Job::ReadChunk(position, number) => {
                 let read = store().read_chunk(position, number);
-                let (tasks, group) = (self.parts.tasks.clone(), self.parts.name.clone());
+                let tasks = self.parts.tasks.clone();
+                let group = self.parts.name.clone();
                 let read = async move {
                     // The peer fetches a chunk that is unavailable from another member.
                     let read = read.await.inspect_err(|error| {
@@ -159,7 +160,8 @@ impl GroupWorker {
     /// it. If the member stops before, it repeats the job when it replays its log.
     fn write_backup(&self, replaced: Replaced) -> BoxFuture<'static, Option<JobResult>> {
         let parts = &self.parts;
-        let (runtime, disk) = (parts.tasks.runtime(), parts.data_dir.clone());
+        let runtime = parts.tasks.runtime();
+        let disk = parts.data_dir.clone();
         let group = (parts.group, &*parts.name);
         let info = BackupInfo::new(group, self.signature, runtime.wall(), &replaced, 0..0);
         let len: u64 = replaced.state.iter().map(|chunk| chunk.len() as u64).sum();
@@ -171,7 +173,8 @@ impl GroupWorker {
             if is_replay {
                 return Ok(());
             }
-            let (group, directory) = (info.name(), disk.describe());
+            let group = info.name();
+            let directory = disk.describe();
             tracing::warn!(
                 %group,
                 directory,
@@ -180,7 +183,8 @@ impl GroupWorker {
             );
             io::Result::Ok(())
         });
-        let (tasks, name) = (parts.tasks.clone(), parts.name.clone());
+        let tasks = parts.tasks.clone();
+        let name = parts.name.clone();
         let limits = (parts.resources.store.as_ref()).map(|store| store.limits().subscribe());
         let stopping = self.jobs.stopping.clone();
         Box::pin(async move {
@@ -205,11 +209,10 @@ impl GroupWorker {
 
     /// Returns the job that reads all stored data of the group. It starts again after an error.
     fn verify(&self) -> BoxFuture<'static, Option<JobResult>> {
-        let (resources, runtime) = (
-            self.parts.resources.clone(),
-            self.parts.tasks.runtime().clone(),
-        );
-        let (group, events) = (self.parts.group, self.parts.outputs.store().clone());
+        let resources = self.parts.resources.clone();
+        let runtime = self.parts.tasks.runtime().clone();
+        let group = self.parts.group;
+        let events = self.parts.outputs.store().clone();
         Box::pin(async move {
             let verification = Verification {
                 store: resources.store.clone()?,
@@ -250,12 +253,14 @@ impl GroupWorker {
     /// Periodically logs the progress of a transfer that takes long.
     pub(super) fn log_transfer_progress(&mut self) {
         let status = self.parts.machine.status();
-        let (percent, remaining) = (status.download_percent, status.events_to_copy);
+        let percent = status.download_percent;
+        let remaining = status.events_to_copy;
         if percent.is_none() && remaining == 0 {
             self.jobs.log_progress_at = None;
             return;
         }
-        let (now, group) = (self.now(), &self.parts.name);
+        let now = self.now();
+        let group = &self.parts.name;
         if self.jobs.log_progress_at.take_if(|at| *at <= now).is_some() {
             match percent {
                 Some(percent) => tracing::info!(%group, percent, "downloading a snapshot"),

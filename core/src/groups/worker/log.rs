@@ -72,7 +72,8 @@ impl GroupLog {
 
     /// Logs changes of the state that [`GroupStatus`] does not include.
     pub(in crate::groups) fn progress(&mut self, now: Instant, status: &Status<'_>) {
-        let (group, preference) = (&self.group, status.preference);
+        let group = &self.group;
+        let preference = status.preference;
         if std::mem::replace(&mut self.preference, preference) != preference {
             tracing::info!(%group, ?preference, "leadership preference changed");
         }

@@ -318,7 +318,8 @@ impl GroupWorker {
                     Ok(envelope) if self.is_lagging(now, &envelope) => return,
                     Ok(envelope) => Input::Message(peer, envelope),
                     Err(error) => {
-                        let (group, name) = (&self.parts.name, peer.short());
+                        let group = &self.parts.name;
+                        let name = peer.short();
                         warn_limited!(
                             self.parts.tasks,
                             %group,
@@ -531,7 +532,8 @@ impl GroupWorker {
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
         self.count_undecodable_values();
-        let (started, before) = (self.now(), self.version());
+        let started = self.now();
+        let before = self.version();
         self.drain_outputs();
         if self.version().map(|it| it.index) > before.map(|it| it.index) {
             self.record_inline_apply(started);
@@ -587,7 +589,8 @@ impl GroupWorker {
             .updated(&status, self.parts.machine.redundancy(), waiting);
         self.report_undecodable_values(&mut status);
         if status != self.published {
-            let (leader, meter) = (&mut self.leader, &self.parts.meter);
+            let leader = &mut self.leader;
+            let meter = &self.parts.meter;
             leader.update(now, status.leader.is_some(), meter);
             self.log.status(&self.published, &status);
             self.count_damage(&status);

@@ -72,7 +72,8 @@ impl GroupWorker {
         let is_refused = is_mismatch(&reason) && !self.published.has_been_online;
         self.notice(GroupEvent::Stopped(reason));
         let machine = &self.parts.machine;
-        let (is_permanent, is_deleted) = (machine.ends_permanently(), machine.is_deleted());
+        let is_permanent = machine.ends_permanently();
+        let is_deleted = machine.is_deleted();
         let must_delete = machine.must_delete_store() || is_deleted;
         let cleanup = if is_deleted {
             Some(StoreCleanup::RecordDeletion)

@@ -30,12 +30,14 @@ impl WaitTracker {
     ) -> Option<Waiting> {
         let differs = differs.map(|(peer, difference)| Waiting::Incompatible(peer, difference));
         let Some(reason) = differs.or_else(|| self.reported.clone()) else {
-            (self.since, self.logged) = (None, None);
+            self.since = None;
+            self.logged = None;
             return None;
         };
         let was_planned = self.logged.as_ref().is_some_and(|(it, _)| is_planned(it));
         if was_planned && !is_planned(&reason) {
-            (self.since, self.logged) = (None, None);
+            self.since = None;
+            self.logged = None;
         }
         let waited = now.since(*self.since.get_or_insert(now));
         let is_warning = waited >= WARNS_AFTER && !is_planned(&reason);
@@ -71,7 +73,8 @@ mod tests {
 
     #[test]
     fn only_the_time_after_a_planned_wait_counts_towards_a_warning() {
-        let (mut tracker, peer) = (WaitTracker::default(), PeerId::from_bytes([1; 32]));
+        let mut tracker = WaitTracker::default();
+        let peer = PeerId::from_bytes([1; 32]);
         for (seconds, reason, warns) in [
             (0, Waiting::ColdStart(peer), false),
             (44, Waiting::ColdStart(peer), false),

@@ -71,7 +71,8 @@ pub(crate) struct EventFile {
 impl EventFile {
     /// Returns an empty file that starts with `range`.
     pub(crate) fn new(prefix: &str, range: EventRange, suffix: &str) -> Self {
-        let (first, epoch) = (range.first, Digest::from_bytes(range.epoch.0));
+        let first = range.first;
+        let epoch = Digest::from_bytes(range.epoch.0);
         Self {
             stem: format!("{prefix}{first:020}-{epoch}").into(),
             suffix: suffix.into(),

@@ -422,7 +422,8 @@ impl EventFiles {
 
     /// Returns the events that exceed the limits on size and age. The events must be flushed.
     fn excess(&self, write: &EventWrite) -> ExcessEvents {
-        let (bytes_max, age) = (write.retention.bytes, age_max(write.retention));
+        let bytes_max = write.retention.bytes;
+        let age = age_max(write.retention);
         let own = || self.files.iter().filter(|file| write.is_own(&file.range));
         let mut bytes: u64 = bytes_max.map_or(0, |_| own().map(|file| file.len).sum());
         let mut excess = ExcessEvents {

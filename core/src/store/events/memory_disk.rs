@@ -27,7 +27,8 @@ impl Disk for MemoryDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let (mut files, file) = (self.files(), Arc::<MemoryFile>::default());
+        let mut files = self.files();
+        let file = Arc::<MemoryFile>::default();
         if files.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -58,14 +59,16 @@ impl Disk for MemoryDisk {
 
 impl DiskFile for MemoryFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let (bytes, offset) = (self.0.lock().ignore_poison(), offset as usize);
+        let bytes = self.0.lock().ignore_poison();
+        let offset = offset as usize;
         let found = bytes.get(offset..offset + into.len());
         into.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write_at(&self, offset: u64, written: &[u8]) -> io::Result<()> {
-        let (mut bytes, offset) = (self.0.lock().ignore_poison(), offset as usize);
+        let mut bytes = self.0.lock().ignore_poison();
+        let offset = offset as usize;
         let len = bytes.len().max(offset + written.len());
         bytes.resize(len, 0);
         bytes[offset..offset + written.len()].copy_from_slice(written);

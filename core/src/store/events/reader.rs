@@ -101,7 +101,8 @@ impl StoreView {
         let at = self
             .tail
             .partition_point(|batch| batch.end() <= range.first);
-        let (mut next, mut len) = (range.first, 0);
+        let mut next = range.first;
+        let mut len = 0;
         let batches = self.tail.range(at..).map_while(|batch| {
             let is_taken = batch.first <= next && len < len_max;
             let taken = batch.slice(next, range.end).filter(|_| is_taken);
@@ -221,7 +222,8 @@ impl EventStore {
     /// read has failed for a reason that may be transient. Cancel safe.
     pub(super) async fn read_files(&self, range: EventRange, len_max: usize) -> Option<FileRead> {
         let permit = self.budget.reads.clone().acquire_owned().await.ok()?;
-        let (files, disk) = (self.view.borrow().files.clone(), self.disk.clone());
+        let files = self.view.borrow().files.clone();
+        let disk = self.disk.clone();
         let read = self.reads.run("read events", move || {
             let _permit = permit;
             Some(read_range(
@@ -260,7 +262,8 @@ impl EventStore {
 
     /// Returns a pin, which prevents the removal of the events from its value on.
     pub(crate) fn pin(&self) -> Arc<AtomicU64> {
-        let (mut pins, pin) = (self.pins.lock().ignore_poison(), Arc::default());
+        let mut pins = self.pins.lock().ignore_poison();
+        let pin = Arc::default();
         pins.retain(|pin| pin.strong_count() > 0);
         pins.push(Arc::downgrade(&pin));
         pin

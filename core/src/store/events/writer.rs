@@ -102,7 +102,8 @@ impl EventWriter {
     /// Returns the job that performs `write`. Jobs run in the order in which they are first polled.
     pub(crate) fn write(&self, mut write: Box<EventWrite>) -> BoxFuture<'static, JobResult> {
         write.trim = write.trim.min(self.store.pinned_from());
-        let (store, slot) = (self.store.clone(), self.files.clone());
+        let store = self.store.clone();
+        let slot = self.files.clone();
         Box::pin(async move {
             let step = move |files: &mut EventFiles| {
                 let written = files.write(&write)?;
@@ -141,7 +142,8 @@ impl EventWriter {
 
     /// Returns a future that removes the files. It must run after the Raft state is deleted.
     pub(crate) fn removal(&self) -> BoxFuture<'static, Result<(), StorageError>> {
-        let (disk, group) = (self.disk.clone(), self.group);
+        let disk = self.disk.clone();
+        let group = self.group;
         let runtime = self.store.tasks.runtime().clone();
         Box::pin(async move {
             let remove = move || remove_all(&*disk, group);

@@ -124,7 +124,8 @@ impl SnapshotFiles {
         part: &mut DownloadPart,
     ) -> Result<(), StorageError> {
         let failed = |error| disk_error(&error, "writing a snapshot");
-        let (download, disk) = ((group, part.snapshot), self.disk.clone());
+        let download = (group, part.snapshot);
+        let disk = self.disk.clone();
         let mut continued = self.downloads.iter().find_map(|(number, other)| {
             let is_continued = *other == download && self.growing.get(number)?.has_handles();
             is_continued.then_some(*number)

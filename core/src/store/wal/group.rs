@@ -136,7 +136,8 @@ impl StoredGroup {
             self.head.origins.push((last.next(), segments.position()));
         }
         self.set_log(salvage.log, segments);
-        (self.head.hard_state, self.head.may_be_stale) = (Some(salvage.hard_state), false);
+        self.head.hard_state = Some(salvage.hard_state);
+        self.head.may_be_stale = false;
         let snapshot = self.head.snapshot.map(|snapshot| snapshot.index);
         self.metadata = LogMetadata::recovered(salvage.log, snapshot);
     }
@@ -277,7 +278,8 @@ impl StoredGroup {
         };
         let covered = snapshot.as_ref().map(|it| it.manifest.position.index);
         let mut damage = None;
-        let (mut entries, mut ahead) = (Vec::new(), ReadAhead::default());
+        let mut entries = Vec::new();
+        let mut ahead = ReadAhead::default();
         for index in self
             .head
             .log

@@ -100,7 +100,8 @@ impl StoredIdentity {
         if let Some(mut newest) = intact.into_iter().max_by_key(|copy| copy.record.revision) {
             if is_single {
                 warn_damaged(disk, IDENTITY_NAMES[1 - newest.first]);
-                (newest.first, newest.is_damaged) = (1 - newest.first, true);
+                newest.first = 1 - newest.first;
+                newest.is_damaged = true;
             }
             return Ok(Some(newest));
         }
@@ -157,7 +158,8 @@ impl StoredIdentity {
         network: &NetworkId,
         key: Option<&SecretKey>,
     ) -> Result<(), StorageError> {
-        let (stored, owner) = (self.record.network, self.secret_key().peer_id());
+        let stored = self.record.network;
+        let owner = self.secret_key().peer_id();
         let detail = match key.map(SecretKey::peer_id) {
             _ if stored != *network => {
                 format!("it belongs to network {stored}, but this node is in network {network}")
@@ -212,7 +214,9 @@ impl StoredIdentity {
             return Ok(false);
         };
         warn_damaged(disk, IDENTITY_NAMES[damaged]);
-        (self.is_dirty, self.first, self.is_damaged) = (true, damaged, true);
+        self.is_dirty = true;
+        self.first = damaged;
+        self.is_damaged = true;
         self.save(disk)?;
         Ok(true)
     }

@@ -84,7 +84,8 @@ impl WalScan {
 
     /// Applies the committed records of `segment`, and returns the end of the last intact record.
     fn read_records(&mut self, segment: &mut ScannedSegment) -> io::Result<u64> {
-        let (number, durable_end) = (segment.number, segment.marker.end);
+        let number = segment.number;
+        let durable_end = segment.marker.end;
         let mut reader = RecordReader::new(segment.file.clone(), file_id(number), START);
         let mut end = START;
         // The records and the damaged ranges since the last commit.

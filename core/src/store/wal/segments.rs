@@ -85,7 +85,8 @@ impl ActiveSegment {
 
     /// Makes the commits of the newest segment durable, and erases the torn write after them.
     fn recover(segment: ScannedSegment) -> io::Result<Self> {
-        let (marker, file_len) = (segment.marker, segment.file_len);
+        let marker = segment.marker;
+        let file_len = segment.file_len;
         let end = segment.end.max(marker.end);
         // Nothing is appended to a damaged segment, and its remains may hold acknowledged writes.
         let tail_end = if segment.is_damaged { end } else { file_len };
@@ -218,7 +219,8 @@ impl Segments {
     pub(super) fn sync(&mut self) -> io::Result<()> {
         let step_len = self.step_len();
         let active = &mut self.active;
-        let (file, end) = (&*active.file, active.committed);
+        let file = &*active.file;
+        let end = active.committed;
         if end > active.file_len {
             active.file_len = end;
             // Zeros after a small commit spare the following syncs an update of the file's length.
@@ -335,7 +337,8 @@ impl Segments {
     /// Reads the active segment as a restart would, and returns whether it is newly found to be
     /// damaged. All records must be durable.
     pub(super) fn verify_active(&mut self) -> io::Result<bool> {
-        let (number, marker) = (self.active.number, self.active.marker);
+        let number = self.active.number;
+        let marker = self.active.marker;
         let is_intact = match WalScan::default().read_segment(&*self.disk, number, false) {
             Ok(found) => !found.is_damaged && found.marker.end == marker.end,
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,

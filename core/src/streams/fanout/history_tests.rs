@@ -159,7 +159,8 @@ proptest! {
             .collect();
         let mut connected: BTreeMap<usize, bool> = BTreeMap::new();
         let mut began = [None; 3];
-        let (mut sent, mut next_id) = (0u64, 3);
+        let mut sent = 0u64;
+        let mut next_id = 3;
         for step in steps {
             match step {
                 HistoryStep::Push(count) => for _ in 0..count {

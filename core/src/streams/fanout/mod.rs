@@ -234,7 +234,8 @@ impl Fanout {
         wall: impl Fn() -> WallTime,
     ) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
-        let (mut wakers, mut unchecked) = (Vec::new(), 0);
+        let mut wakers = Vec::new();
+        let mut unchecked = 0;
         let pushed = loop {
             let Some(message) = messages.as_slice().first() else {
                 break Poll::Ready(Ok(()));

@@ -79,7 +79,8 @@ impl SelectedQueues {
 
     pub(super) fn get_mut(&mut self, number: usize) -> Option<&mut SendQueue> {
         if self.borrowed != Some(number) {
-            let (totals, borrowed) = (self.totals(), self.size(Some(number)));
+            let totals = self.totals();
+            let borrowed = self.size(Some(number));
             self.borrowed = Some(number);
             self.others = QueueTotals {
                 messages: totals.messages - borrowed.messages,

@@ -445,14 +445,16 @@ impl SendQueue {
         limit: usize,
         frames: &mut Vec<Bytes>,
     ) -> (u64, u64) {
-        let (mut messages, mut after) = (0, next);
+        let mut messages = 0;
+        let mut after = next;
         // The open segment can be read only after it has been sealed.
         for _ in 0..2 {
             let Some(history) = &self.history else {
                 break;
             };
             let read = history.read(after, limit, frames);
-            (messages, after) = (messages + read.0, read.1);
+            messages = messages + read.0;
+            after = read.1;
             if history.has_more(after) {
                 break;
             }
@@ -485,7 +487,8 @@ impl SendQueue {
         if cursor.segment == self.end() && cursor.until.is_none() {
             self.seal();
         }
-        let (mut messages, mut len) = (0, 0);
+        let mut messages = 0;
+        let mut len = 0;
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
             segment.pending_readers -= 1;

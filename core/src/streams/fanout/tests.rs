@@ -95,7 +95,8 @@ fn unreferenced_blocks_are_reused() {
     };
     let held = send(1);
     // The extra allocations prevent the allocator from returning the same memory by chance.
-    let (mut addresses, mut others) = (BTreeSet::new(), Vec::new());
+    let mut addresses = BTreeSet::new();
+    let mut others = Vec::new();
     for _ in 0..1_000 {
         addresses.insert(send(2).as_ptr());
         others.push(Vec::<u8>::with_capacity(BLOCK_LEN));
@@ -372,7 +373,8 @@ type Covered = Vec<(u64, u64)>;
 /// Takes messages like [`take`] for a subscription with criteria, and also returns the range that
 /// each segment covers.
 fn take_selected(fanout: &Fanout, id: SubscriptionId) -> (Messages, Covered) {
-    let (mut messages, mut covered) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut covered = Vec::new();
     for mut segment in take_segments(fanout, id) {
         covered.push((segment.first(), segment.end()));
         messages.extend(std::iter::from_fn(|| segment.take()));
@@ -383,7 +385,8 @@ fn take_selected(fanout: &Fanout, id: SubscriptionId) -> (Messages, Covered) {
 /// Takes all segments that are queued for a subscription with criteria.
 fn take_segments(fanout: &Fanout, id: SubscriptionId) -> Vec<Segment> {
     let cx = Context::from_waker(Waker::noop());
-    let (mut segments, mut frames) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut frames = Vec::new();
     while let Poll::Ready(NextBatch::Segments(_)) =
         fanout.poll_take(&cx, id, BATCH_LEN, &mut frames)
     {
@@ -445,7 +448,8 @@ proptest! {
         0..120,
     )) {
         let fanout = online(1_000);
-        let (mut sent, mut chosen) = (0, Vec::new());
+        let mut sent = 0;
+        let mut chosen = Vec::new();
         let mut positions: BTreeMap<u64, (Progress, u64)> = BTreeMap::new();
         for step in steps {
             match step {

@@ -21,7 +21,8 @@ pub(crate) async fn run_clients(
     count: usize,
     commands: Commands,
 ) -> Result<()> {
-    let (leader, mut clients) = (leader(servers).await, Vec::new());
+    let leader = leader(servers).await;
+    let mut clients = Vec::new();
     for _ in 0..count {
         clients.push(EtcdClient::connect(servers[leader]).await?);
     }
@@ -54,7 +55,8 @@ struct EtcdClient {
 
 impl EtcdClient {
     async fn connect(server: SocketAddr) -> Result<Self> {
-        let (mut grpc, request) = (Grpc::open(server).await?, integer(1, LEASE_SECONDS));
+        let mut grpc = Grpc::open(server).await?;
+        let request = integer(1, LEASE_SECONDS);
         let granted = grpc
             .call("/etcdserverpb.Lease/LeaseGrant", &request)
             .await?;

@@ -35,7 +35,8 @@ pub(crate) fn server(
 ) -> Command {
     let members = peers.iter().enumerate();
     let members = members.map(|(number, peer)| format!("n{number}=http://{peer}"));
-    let (client, peer) = (clients[number], peers[number]);
+    let client = clients[number];
+    let peer = peers[number];
     let mut command = Command::new(PROGRAM);
     command.arg("--data-dir").arg(directory).args([
         format!("--name=n{number}"),

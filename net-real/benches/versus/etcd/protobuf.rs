@@ -42,7 +42,8 @@ pub(super) struct Field<'a> {
 /// Removes the fields of `message` up to the next field with this number, and returns that field.
 pub(super) fn next<'a>(message: &mut &'a [u8], number: u64) -> Result<Option<Field<'a>>> {
     while !message.is_empty() {
-        let (tag, integer) = (get_varint(message)?, get_varint(message)?);
+        let tag = get_varint(message)?;
+        let integer = get_varint(message)?;
         let bytes = match tag & 7 {
             VARINT => &[],
             LENGTH_DELIMITED => message

@@ -65,7 +65,8 @@ impl NatsConnection {
 
     /// Queues a message whose reply has this id.
     pub(super) fn request(&mut self, subject: &str, id: u64, payload: &[u8]) {
-        let (inbox, len) = (self.inbox, payload.len());
+        let inbox = self.inbox;
+        let len = payload.len();
         self.write(
             format_args!("PUB {subject} r{inbox}.{id} {len}\r\n"),
             payload,
@@ -75,7 +76,9 @@ impl NatsConnection {
     /// Queues a request that JetStream deduplicates by its `number`.
     pub(super) fn request_once(&mut self, subject: &str, id: u64, number: u64, payload: &[u8]) {
         let headers = format!("NATS/1.0\r\nNats-Msg-Id: {number}\r\n\r\n");
-        let (inbox, len, total) = (self.inbox, headers.len(), headers.len() + payload.len());
+        let inbox = self.inbox;
+        let len = headers.len();
+        let total = headers.len() + payload.len();
         self.write(
             format_args!("HPUB {subject} r{inbox}.{id} {len} {total}\r\n{headers}"),
             payload,
@@ -103,7 +106,8 @@ impl NatsConnection {
     pub(super) fn buffered_message(&mut self) -> Result<Option<Message>> {
         let Connection { input, output, .. } = &mut self.connection;
         while let Some(newline) = input.iter().position(|byte| *byte == b'\n') {
-            let (line, start) = (std::str::from_utf8(&input[..newline])?, newline + 1);
+            let line = std::str::from_utf8(&input[..newline])?;
+            let start = newline + 1;
             let words = Vec::from_iter(line.split_ascii_whitespace());
             let (subject, reply, headers, len) = match words[..] {
                 ["MSG", subject, _, ref reply @ .., len] => (subject, reply, "0", len),

@@ -56,7 +56,8 @@ pub(super) async fn run_clients(
     count: usize,
     commands: Commands,
 ) -> Result<()> {
-    let (leader, mut clients) = (leader(servers).await, Vec::new());
+    let leader = leader(servers).await;
+    let mut clients = Vec::new();
     for _ in 0..count {
         clients.push(KvClient::connect(servers[leader]).await?);
     }

@@ -42,7 +42,8 @@ fn produce(turn: &mut Turn<'_>, workload: Workload) -> Result<Measured> {
 fn catch_up(turn: &mut Turn<'_>) -> Result<Received> {
     turn.cluster.start_consumer()?;
     let received = turn.receive()?;
-    let (lost, duplicated) = (received.lost, received.duplicated);
+    let lost = received.lost;
+    let duplicated = received.duplicated;
     if lost + duplicated > 0 {
         return Err(format!("{lost} messages were lost and {duplicated} duplicated").into());
     }
@@ -156,7 +157,8 @@ fn kill(turn: &mut Turn<'_>, victim: usize, name: &str) -> Result<()> {
 }
 
 pub(super) fn growth(turn: &mut Turn<'_>) -> Result<()> {
-    let (mut megabytes, total) = (0, turn.options.log_megabytes);
+    let mut megabytes = 0;
+    let total = turn.options.log_megabytes;
     while megabytes < total {
         megabytes = total.min(megabytes + GROWTH_STEP_MEGABYTES);
         let count = (megabytes * 1_000_000).div_ceil(GROWTH_LEN as u64) - turn.messages;

@@ -33,7 +33,8 @@ pub(super) fn load(turn: &mut Turn<'_>, megabytes: u64) -> Result<()> {
 pub(super) fn footprint(turn: &mut Turn<'_>) -> Result<()> {
     turn.prepare(turn.counted(Mix::Puts(turn.state), PIPELINED, FOOTPRINT_PUTS))?;
     if turn.system == System::Etcd {
-        let (servers, timeout) = (turn.cluster.servers.clone(), turn.options.timeout);
+        let servers = turn.cluster.servers.clone();
+        let timeout = turn.options.timeout;
         block_on(etcd::compact(&servers), timeout)?;
         // The followers compact in the background.
         turn.settle()?;

@@ -106,7 +106,8 @@ impl<'a> Turn<'a> {
     /// members have compacted their log.
     pub(super) fn measure(&mut self, workload: Workload) -> Result<Measured> {
         self.settle()?;
-        let (before, written) = (self.cluster.statuses(), self.cluster.written()?);
+        let before = self.cluster.statuses();
+        let written = self.cluster.written()?;
         let compacted = |now: &[Status]| {
             let pairs = before.iter().zip(now);
             let pairs = pairs.filter(|(before, now)| now.first_retained > before.first_retained);
@@ -180,7 +181,8 @@ impl Measured {
 
     /// Returns the usual results of a workload whose requests are `per_request` operations each.
     pub(super) fn scaled_cells(&self, unit: &'static str, per_request: f64) -> [Cell; 7] {
-        let (outcome, latencies) = (&self.outcome, &self.outcome.latencies);
+        let outcome = &self.outcome;
+        let latencies = &self.outcome.latencies;
         let operations = outcome.succeeded as f64 * per_request;
         [
             (unit, Value::rate(operations, outcome.elapsed)),
@@ -202,7 +204,8 @@ pub(super) fn cpu_cell(cpu_time: Duration, operations: u64) -> Cell {
 
 /// Returns an error unless all requests of a counted workload have succeeded.
 pub(super) fn require_all(outcome: &Outcome, workload: Workload) -> Result<()> {
-    let (succeeded, count) = (outcome.succeeded, workload.count);
+    let succeeded = outcome.succeeded;
+    let count = workload.count;
     match &outcome.error {
         Some(error) => Err(format!("{} requests failed: {error}", outcome.failed).into()),
         None if succeeded < count => {

@@ -31,9 +31,11 @@ pub(crate) async fn watch(arguments: CollectionArguments) -> Result<bool, Failur
 }
 
 async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Result<bool, Failure> {
-    let (watch, with_values) = (get.is_none(), !arguments.keys_only);
+    let watch = get.is_none();
+    let with_values = !arguments.keys_only;
     let credentials = Credentials::new(arguments.credentials, None)?;
-    let (name, text) = (arguments.name, arguments.key);
+    let name = arguments.name;
+    let text = arguments.key;
     let consistency = match arguments.allow_stale {
         true => Consistency::Weak,
         false => Consistency::Strong,

@@ -90,7 +90,8 @@ pub(crate) async fn dead_letters(
     wanted: Option<String>,
 ) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, None)?;
-    let (key, name) = (credentials.key(), &arguments.name);
+    let key = credentials.key();
+    let name = &arguments.name;
     let listed = observe_members(arguments.observer, key, name, async |observer| {
         let gateway = connect(observer, name, &credentials, Consistency::Strong).await?;
         let log = open(observer, name, &gateway)?;
@@ -132,10 +133,8 @@ pub(crate) async fn read(
     arguments: LogArguments,
     selection: MessageSelection,
 ) -> Result<bool, Failure> {
-    let (name, credentials) = (
-        arguments.name,
-        Credentials::new(arguments.credentials, None)?,
-    );
+    let name = arguments.name;
+    let credentials = Credentials::new(arguments.credentials, None)?;
     let key = credentials.key();
     let printed = observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, Consistency::Strong).await?;

@@ -32,7 +32,8 @@ pub(crate) async fn connect(
     let claims = claims.iter().filter(|it| groups.contains(&it.group));
     let candidates = std::collections::BTreeSet::from_iter(claims.map(|it| (it.group, &it.name)));
     let connect = |(group, name): (_, &String)| {
-        let (network, credentials) = (observer.network(), credentials.of(group, name));
+        let network = observer.network();
+        let credentials = credentials.of(group, name);
         Box::pin(raw::connect(
             network,
             wanted,

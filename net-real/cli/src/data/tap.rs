@@ -60,7 +60,8 @@ async fn print_messages(
     mut consumer: Consumer<Json>,
     mut remaining: Option<u64>,
 ) -> Result<bool, Failure> {
-    let (mut events, mut refusals) = (consumer.events(), BTreeMap::new());
+    let mut events = consumer.events();
+    let mut refusals = BTreeMap::new();
     let line = |event, peer: PeerId| Line::event(event).with("producer", Some(quoted(peer)));
     // List the current producers too, because the consumer may have subscribed to them before
     // `events` was created.

@@ -72,10 +72,8 @@ impl Source {
         let target = check_tickets(target)?;
         let report = target.observe(observer).await;
         let group = find(&report, target.group()).map_err(Failure::Impossible)?;
-        let (name, leader) = (
-            group.name.clone(),
-            leader(group).map_err(Failure::Impossible)?,
-        );
+        let name = group.name.clone();
+        let leader = leader(group).map_err(Failure::Impossible)?;
         // A passive member has no state to back up.
         let usable = group
             .members
@@ -175,8 +173,10 @@ async fn all_sources(
     options: BackupOptions<'_>,
     except: &[String],
 ) -> (Vec<Source>, Vec<String>) {
-    let (claims, registered) = (observer.claims().await, observer.registered());
-    let (mut sources, mut missing) = (Vec::new(), Vec::new());
+    let claims = observer.claims().await;
+    let registered = observer.registered();
+    let mut sources = Vec::new();
+    let mut missing = Vec::new();
     if registered.is_none() {
         missing.push(
             "any unreachable groups: too few bootstrap peers have listed the groups".to_owned(),
@@ -221,7 +221,8 @@ async fn write_all(
     (out, file): (&mut (dyn AsyncWrite + Send + Unpin), Option<&File>),
 ) -> Result<u64, Failure> {
     let unwritable = |error| Failure::Impossible(format!("failed to write the backup: {error}"));
-    let (mut total, is_archive) = (0, options.group.is_none());
+    let mut total = 0;
+    let is_archive = options.group.is_none();
     if is_archive {
         let groups = Marker::Groups(sources.iter().map(|it| it.name.clone()).collect());
         groups.write(out).await.map_err(unwritable)?;
@@ -231,7 +232,9 @@ async fn write_all(
             .map(|mut file| file.stream_position())
             .transpose()
             .map_err(unwritable)?;
-        let (mut progress, before, len) = (Progress::new("received"), total, &mut total);
+        let mut progress = Progress::new("received");
+        let before = total;
+        let len = &mut total;
         let update = move |bytes| {
             progress.update(bytes);
             *len = before + bytes;
@@ -243,7 +246,8 @@ async fn write_all(
         let failed = |error| format!("group {name}: {}", explain(*peer, &error));
         match taken.await.map_err(failed) {
             Ok(info) => {
-                let (index, messages) = (info.version().index, messages_of(&info));
+                let index = info.version().index;
+                let messages = messages_of(&info);
                 options.print_line(&format!(
                     "group {name}: written up to log index {index}{messages}"
                 ))?;

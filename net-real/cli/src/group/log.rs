@@ -118,7 +118,8 @@ pub(super) fn plan_retention(
     group: &Group,
     change: &RetentionChange,
 ) -> Result<(Vec<PeerId>, Operation, String), String> {
-    let (name, mut new) = (&group.name, group.retention);
+    let name = &group.name;
+    let mut new = group.retention;
     if group.collection.is_some() {
         return Err(format!(
             "group {name} is a collection, which retains no messages"
@@ -157,11 +158,14 @@ pub(super) fn plan_consumer_group(
     wanted: &str,
     action: &ConsumerGroupAction,
 ) -> Result<(Vec<PeerId>, Operation, String), String> {
-    let (name, peer) = (&group.name, active_member(group)?);
+    let name = &group.name;
+    let peer = active_member(group)?;
     let log = (group.log.as_ref()).ok_or_else(|| format!("group {name} is not a log"))?;
     let (shown, status) = consumer_group(name, log, wanted)?;
     let subject = format!("consumer group {shown} of log {name}");
-    let (letters, lag, waiting) = (status.dead_letters, status.lag, status.waiting);
+    let letters = status.dead_letters;
+    let lag = status.lag;
+    let waiting = status.waiting;
     let select = |offsets: Range<u64>| match (letters, offsets.start, offsets.end) {
         (0, ..) => Err(format!("{subject} has no dead letters")),
         (_, 0, u64::MAX) => Ok(format!("has dead letters ({letters}), and all of them")),

@@ -104,7 +104,8 @@ pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Res
 
 /// Sends a skip to every member that has stopped. Returns whether all of them have accepted it.
 async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
-    let (network, mut is_done) = (observer.network(), true);
+    let network = observer.network();
+    let mut is_done = true;
     let skips = plan.peers.iter().map(|peer| async move {
         smalti::select! {
             result = network.admin().operate(*peer, &target.credentials, plan.operation) => {
@@ -132,7 +133,8 @@ async fn commit(
     plan: &Plan,
     outcome: &str,
 ) -> Result<bool, Failure> {
-    let (network, peer) = (observer.network(), plan.peers[0]);
+    let network = observer.network();
+    let peer = plan.peers[0];
     let committed = network
         .admin()
         .operate(peer, &target.credentials, plan.operation);
@@ -154,7 +156,8 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
             Operation::Remove(_) | Operation::Resolve(_) | Operation::DeclareEventsLost { .. }
         );
         if !has_started || is_repeated {
-            let (network, peer) = (observer.network(), plan.peers[0]);
+            let network = observer.network();
+            let peer = plan.peers[0];
             match network
                 .admin()
                 .operate(peer, &target.credentials, plan.operation)

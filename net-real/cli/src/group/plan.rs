@@ -53,7 +53,8 @@ fn recovery_effect(group: &Group, survivors: &[PeerId], missing: &[PeerId]) -> S
         members.any(|it| it.peer == *peer && it.reports("suspended"))
     };
     let (suspended, failed): (Vec<_>, Vec<_>) = missing.iter().copied().partition(is_suspended);
-    let (name, survivors) = (&group.name, list(survivors));
+    let name = &group.name;
+    let survivors = list(survivors);
     let mut lines = vec![format!(
         "group {name} will be recovered from the state of {survivors}."
     )];
@@ -241,7 +242,8 @@ impl Plan {
             Operation::Recover => stranded(group).is_empty(),
             _ => true,
         };
-        let (name, voters) = (&group.name, list(&group.voters));
+        let name = &group.name;
+        let voters = list(&group.voters);
         let leader = leader.short();
         is_done.then(|| match self.operation {
             Operation::DeclareEventsLost { first, end } => {
@@ -272,7 +274,8 @@ fn declare_lost(group: &Group) -> Result<(Vec<PeerId>, Operation, String), Strin
     let offsets = missing_events(group, leader).ok_or_else(|| {
         format!("the leader of group {name} lacks no events, so the other members can copy them")
     })?;
-    let (first, end) = (offsets.start, offsets.end);
+    let first = offsets.start;
+    let end = offsets.end;
     let effect = format!(
         "the events at offsets {offsets:?} of group {name} will be declared LOST, and consumers will skip them.\n\
          Continue only if no member that is down has a copy of them."
@@ -361,7 +364,8 @@ fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
     let begins = |voter: &&PeerId| !wanted.is_empty() && voter.to_string().starts_with(wanted);
     let matches = |voter: &&PeerId| voter.short() == wanted || begins(voter);
     let found: Vec<&PeerId> = group.voters.iter().filter(matches).collect();
-    let (name, voters) = (&group.name, list(&group.voters));
+    let name = &group.name;
+    let voters = list(&group.voters);
     match found[..] {
         [voter] => Ok(*voter),
         [] => Err(format!(
@@ -498,7 +502,8 @@ mod tests {
         assert!(plan(&during, "ab").unwrap_err().contains("no leader"));
         let [sealed, active] = [0xab, 0xac].map(|it| Generation(Digest::from_bytes([it; 32])));
         let member = &mut during.groups[0].members[1];
-        (member.role, member.conflict) = ("leader", Some(Conflict { sealed, active }));
+        member.role = "leader";
+        member.conflict = Some(Conflict { sealed, active });
         for (prefix, keep) in [("ab", sealed), ("acac", active)] {
             let plan = plan(&during, prefix).unwrap();
             assert_eq!(plan.operation, Operation::Resolve(keep));

@@ -82,7 +82,8 @@ async fn restore_file(
             return Err(Failure::Impossible(message.to_owned()));
         }
     }
-    let (mut planned, mut unopened) = (Vec::new(), Vec::new());
+    let mut planned = Vec::new();
+    let mut unopened = Vec::new();
     for (position, info) in backups {
         if named.is_some() || is_open(observer, info.group()).await {
             let plan = plan(observer, options, named.clone(), &info).await?;
@@ -162,7 +163,8 @@ fn report_unopened(info: &BackupInfo) {
 async fn list_backups(
     file: &mut BufReader<File>,
 ) -> Result<Vec<(u64, BackupInfo)>, Box<dyn std::error::Error + Send + Sync>> {
-    let (mut backups, mut archive) = (Vec::new(), ArchiveReader::default());
+    let mut backups = Vec::new();
+    let mut archive = ArchiveReader::default();
     while archive.has_next(file).await? || backups.is_empty() {
         let position = file.stream_position().await?;
         let backup = Backup::open(&mut *file).await?;
@@ -188,12 +190,15 @@ async fn restore_stream(
     }
     let failed = |error| unreadable(options, &error);
     let named = named_target(observer, options).await?;
-    let (mut has_restored, mut is_complete, mut archive) = (false, true, ArchiveReader::default());
+    let mut has_restored = false;
+    let mut is_complete = true;
+    let mut archive = ArchiveReader::default();
     while !(has_restored && named.is_some())
         && (archive.has_next(&mut input).await).map_err(|error| unreadable(options, &error))?
     {
         let backup = Backup::open(&mut input).await.map_err(failed)?;
-        let (info, source) = (backup.info(), backup.info().group());
+        let info = backup.info();
+        let source = backup.info().group();
         let plan = match &named {
             Some(target) if target.group() != source && !target.is_pinned => None,
             None if wait_until_any_is_open(observer, &[source]).await.is_none() => {
@@ -240,7 +245,8 @@ async fn plan(
     named: Option<Target>,
     info: &BackupInfo,
 ) -> Result<Option<Destination>, Failure> {
-    let (source, of) = (info.group(), info.name());
+    let source = info.group();
+    let of = info.name();
     let is_named = named.is_some();
     let target = if let Some(target) = named {
         target
@@ -340,7 +346,8 @@ async fn send(
 
 /// Describes the effect of a restore for the operator.
 fn effect(name: &str, info: &BackupInfo, now: WallTime) -> String {
-    let (of, age) = (info.name(), human_duration(now.since(info.created_at())));
+    let of = info.name();
+    let age = human_duration(now.since(info.created_at()));
     let messages = messages_of(info);
     format!(
         "group {name} will be restored to the state that group {of} had {age} ago{messages}.\nAll \

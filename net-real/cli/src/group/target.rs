@@ -75,7 +75,8 @@ impl Target {
             };
             (claim.peer, of_group, result)
         });
-        let (mut targets, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut targets = BTreeMap::new();
+        let mut failures = Vec::new();
         let mut is_denied = false;
         for (peer, of_group, result) in join_all(verifying).await {
             let group = of_group.group();

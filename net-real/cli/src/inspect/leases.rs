@@ -37,7 +37,8 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
     let groups = groups.iter_mut();
     let groups = groups.filter(|it| it.collection == Some(CollectionKind::Leases));
     join_all(groups.map(|group| async move {
-        let (id, mut leases) = (group.id.to_string(), Leases::default());
+        let id = group.id.to_string();
+        let mut leases = Leases::default();
         let result = smalti::select! {
             result = read(observer, (&id, group.leader.is_some()), credentials, &mut leases.held) => result,
             () = observer.sleep(TIMEOUT) => Err(Failure::Impossible("timed out".to_owned())),

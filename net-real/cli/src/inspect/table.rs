@@ -297,7 +297,9 @@ fn milliseconds(micros: u64) -> String {
 /// Formats a duration using its two largest units, such as `3h 5m`.
 pub(crate) fn human_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
-    let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3_600 % 24;
+    let minutes = seconds / 60 % 60;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),
         (0, 0, minutes) => format!("{minutes}m {}s", seconds % 60),

@@ -250,7 +250,8 @@ impl Observer {
             interval: now.at.since(before.at),
         };
         let names = Names::new(&self.names, now.answers.values());
-        let (wall, settled) = (self.runtime.wall(), self.has_settled);
+        let wall = self.runtime.wall();
+        let settled = self.has_settled;
         Report::new(&self.network, &now.catalog, &answers, &names, wall, settled)
     }
 
@@ -282,7 +283,8 @@ async fn inspect_peers(
     before: Option<&InspectionRound>,
     is_selected: fn(&PeerEntry) -> bool,
 ) -> InspectionRound {
-    let (now, catalog) = (runtime.now(), network.discovery().catalog());
+    let now = runtime.now();
+    let catalog = network.discovery().catalog();
     let peers = lasting_peers(&catalog).filter(|entry| is_selected(entry));
     let requests = peers.map(|entry| async move {
         let peer = *entry.id();
@@ -348,7 +350,8 @@ async fn join(
         });
         Some(format!("{peer}: {reason}"))
     });
-    let (mut attempts, mut reasons) = (FuturesUnordered::from_iter(attempts), Vec::new());
+    let mut attempts = FuturesUnordered::from_iter(attempts);
+    let mut reasons = Vec::new();
     while let Some(failure) = attempts.next().await {
         match failure {
             Some(reason) => reasons.push(reason),

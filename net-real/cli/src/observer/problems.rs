@@ -90,7 +90,8 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
 }
 
 fn disk_problem(peer: &Peer) -> Option<String> {
-    let (id, disk) = (peer.id.short(), peer.disk?);
+    let id = peer.id.short();
+    let disk = peer.disk?;
     if disk.is_full {
         return Some(format!(
             "{id}: disk full, rejecting new data; a node keeps free a reserve plus the size of its \

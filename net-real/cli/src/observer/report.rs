@@ -495,7 +495,8 @@ fn refused_subscriptions(answers: &InspectionResponses<'_>, names: &Names) -> Ve
     for (peer, answer) in answers.second {
         for stream in &answer.streams {
             for (reason, count) in &stream.refused {
-                let (name, peer) = (names.stream(&stream.stream), peer.short());
+                let name = names.stream(&stream.stream);
+                let peer = peer.short();
                 let noun = if *count == 1 {
                     "subscription"
                 } else {
@@ -522,7 +523,8 @@ fn streams(answers: &InspectionResponses<'_>, names: &Names) -> Vec<Stream> {
             });
             peers.collect::<Vec<(PeerId, &StreamReport)>>()
         };
-        let (produced, consumed) = (by(true), by(false));
+        let produced = by(true);
+        let consumed = by(false);
         let rate = |count: fn(&StreamReport) -> u64| {
             let since = produced.iter().filter_map(|(peer, now)| {
                 let mut before = answers.first.get(peer)?.streams.iter();

@@ -69,7 +69,8 @@ impl Operator {
 async fn a_command_names_the_missing_key() {
     let node = node().build().await.unwrap();
     let operator = Operator::new("missing-key", &node);
-    let (secret, write_key) = ("07".repeat(32), "08".repeat(32));
+    let secret = "07".repeat(32);
+    let write_key = "08".repeat(32);
     std::fs::write(operator.directory.0.join("secret"), format!("{secret}\n")).unwrap();
     let _open = Map::<u8, u8>::builder(&node, "open")
         .online_writer()
@@ -103,7 +104,8 @@ async fn a_command_names_the_missing_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_false_leader_receives_no_backup() {
-    let (owner, impostor) = (node().build().await.unwrap(), node().build().await.unwrap());
+    let owner = node().build().await.unwrap();
+    let impostor = node().build().await.unwrap();
     let own = ticket(owner.local().id());
     owner.discovery().add_ticket(own).unwrap();
     let config = CollectionConfig::default().require_ticket(staff());

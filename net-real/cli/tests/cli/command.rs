@@ -694,7 +694,8 @@ fn the_help_shows_shared_options_and_exit_codes_once() {
     };
     assert!(help(&["--help"]).contains("Exit codes"));
     assert!(help(&["node", "--help"]).contains("SMALTI_BOOTSTRAP"));
-    let (get, options) = (help(&["get", "--help"]), help(&["options"]));
+    let get = help(&["get", "--help"]);
+    let options = help(&["options"]);
     assert!(
         get.contains("smalti options") && get.contains("--allow-stale"),
         "{get}"
@@ -719,7 +720,8 @@ fn id_generates_keys_and_prints_their_ids() {
         let line = generated.lines().find_map(|line| line.strip_prefix(label));
         line.unwrap().to_owned()
     };
-    let (secret, id) = (value("key: "), value("id: "));
+    let secret = value("key: ");
+    let id = value("id: ");
     assert_eq!(printed(&["--node-key", &secret]).trim(), id);
     assert_eq!(SecretKey::from(secret.as_str()).peer_id().to_string(), id);
 }
@@ -734,7 +736,8 @@ fn tokens_are_issued_and_shown() {
     let scratch = Scratch::new("tickets");
     std::fs::create_dir(&scratch.0).unwrap();
     let file = |name: &str| scratch.0.join(name).display().to_string();
-    let (private, public) = (file("private"), file("public"));
+    let private = file("private");
+    let public = file("public");
     std::fs::write(&private, printed(&["key", "--algorithm", "es256"]).1).unwrap();
     std::fs::write(&public, printed(&["key", "--of", &private]).1).unwrap();
     let node = SecretKey::from("node").peer_id().to_string();

@@ -325,7 +325,8 @@ async fn put_refuses_a_name_that_two_groups_have() {
         real.online_writer(),
         Cell::<u8>::builder(&second, "cell").online_writer()
     );
-    let (real, impostor) = (real.unwrap(), impostor.unwrap());
+    let real = real.unwrap();
+    let impostor = impostor.unwrap();
     fails(&second, "put cell 1", "several groups are called 'cell'").await;
     let secret = "07".repeat(32);
     output(&second, &format!("put cell 2 --group-secret {secret}")).await;
@@ -398,7 +399,8 @@ async fn watch_prints_changes_and_fails_when_the_last_member_leaves() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tap_prints_typed_and_raw_messages_and_needs_a_ticket() {
     let node = node().build().await.unwrap();
-    let (streams, history) = (node.streams(), || Retention::default().max_messages(10));
+    let streams = node.streams();
+    let history = || Retention::default().max_messages(10);
     let typed = streams.producer::<Price>().with_history(history());
     let typed = typed.require_ticket(staff()).build().unwrap();
     let raw = streams.producer::<Raw>().with_stream_id("raw");

@@ -13,7 +13,8 @@ fn other_commands_are_neither_peers_nor_problems() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut log, mut line) = (process.stderr.take().unwrap(), String::new());
+    let mut log = process.stderr.take().unwrap();
+    let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap())
         .read_line(&mut line)
         .unwrap();

@@ -76,7 +76,8 @@ async fn a_backup_of_all_groups_saves_the_active_ones_and_names_the_passive_ones
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_of_all_groups_names_a_group_whose_only_member_is_down() {
-    let (directory, other) = (Scratch::new("registrar"), Scratch::new("absent"));
+    let directory = Scratch::new("registrar");
+    let other = Scratch::new("absent");
     let first = start(&directory).await;
     let _stock = open(&first, "stock").await;
     let second = node().with_bootstrap(first.local().addr());

@@ -65,7 +65,8 @@ fn renamed_options_are_explained() {
             assert_rejected(smalti(command).env("SMALTI_SECRET", LONG), choice);
         }
     }
-    let (old, new) = ("--operator-secret", "--operator-key");
+    let old = "--operator-secret";
+    let new = "--operator-key";
     assert_rejected(smalti(GROUP).args([old, LONG]), new);
     assert_rejected(smalti(GROUP).env(variable(old), LONG), new);
 }
@@ -138,7 +139,9 @@ fn warnings(listen: &str, options: &[&str]) -> Vec<String> {
 
 #[test]
 fn a_node_warns_once_about_a_missing_or_short_secret() {
-    let (all, loopback, short) = ("0.0.0.0:0", LISTEN[1], &LONG[1..]);
+    let all = "0.0.0.0:0";
+    let loopback = LISTEN[1];
+    let short = &LONG[1..];
     let rotation = ["--network-secret", LONG, "--accepted-secret", short];
     let cases: [(&str, &[&str], Option<&str>); 8] = [
         (all, &[], Some("has no secret")),

@@ -150,8 +150,11 @@ impl TdxHandle {
                  allow_stored_key if only the trust domain can read the key",
             ));
         }
-        let (clock, platform, lifetime) = (self.network.clock(), self.platform, self.lifetime);
-        let (peer, network) = (self.network.local().id(), self.network.network_id());
+        let clock = self.network.clock();
+        let platform = self.platform;
+        let lifetime = self.lifetime;
+        let peer = self.network.local().id();
+        let network = self.network.network_id();
         let fetch = move || {
             let ticket = attest(&clock, &platform, lifetime, |generated_at| {
                 report_data(&peer, &network, generated_at)

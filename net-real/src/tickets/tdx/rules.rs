@@ -398,7 +398,8 @@ impl TicketValidator for Tdx {
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
         let evidence = wire::decode::<Evidence>(ticket);
         let evidence = evidence.map_err(|_| InvalidTicket::new("the ticket is not a quote"))?;
-        let (now, generated_at) = (holder.now(), evidence.generated_at);
+        let now = holder.now();
+        let generated_at = evidence.generated_at;
         if generated_at > now + CLOCK_TOLERANCE {
             return Err(InvalidTicket::new(
                 "the quote is from the future; check this node's clock",

@@ -97,13 +97,15 @@ struct DualKey {
 
 impl DualKey {
     fn generate() -> io::Result<Self> {
-        let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let kind = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(kind, &random).map_err(other)?;
         Self::read(pkcs8.as_ref().to_vec())
     }
 
     fn read(pkcs8: Vec<u8>) -> io::Result<Self> {
-        let (kind, random) = (&ECDSA_P256_SHA256_FIXED_SIGNING, SystemRandom::new());
+        let kind = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let random = SystemRandom::new();
         let signing = EcdsaKeyPair::from_pkcs8(kind, &pkcs8, &random);
         let der = PrivatePkcs8KeyDer::from(&pkcs8[..]);
         let certifying = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256);
@@ -331,14 +333,16 @@ impl SoftwarePlatform {
     }
 
     fn tcb_info(&self) -> io::Result<String> {
-        let (issued, next) = (self.text(Duration::ZERO)?, self.text(COLLATERAL_LIFETIME)?);
+        let issued = self.text(Duration::ZERO)?;
+        let next = self.text(COLLATERAL_LIFETIME)?;
         let (status, advisories) = match self.defect {
             Defect::OutOfDate => ("OutOfDate", r#"["INTEL-SA-00001"]"#),
             Defect::TcbRevoked => ("Revoked", "[]"),
             _ => ("UpToDate", "[]"),
         };
         let components = |svn: u8| vec![format!(r#"{{"svn":{svn}}}"#); 16].join(",");
-        let (processor, module) = (components(1), components(0));
+        let processor = components(1);
+        let module = components(0);
         let zeros = |count: usize| "0".repeat(count);
         Ok(format!(
             r#"{{"id":"TDX","version":3,"issueDate":"{issued}","nextUpdate":"{next}","fmspc":"50806F000000","pceId":"0000","tcbType":0,"tcbEvaluationDataNumber":17,"tdxModule":{{"mrsigner":"{}","attributes":"{}","attributesMask":"{}"}},"tdxModuleIdentities":[],"tcbLevels":[{{"tcb":{{"sgxtcbcomponents":[{processor}],"pcesvn":11,"tdxtcbcomponents":[{module}]}},"tcbDate":"{issued}","tcbStatus":"{status}","advisoryIDs":{advisories}}}]}}"#,
@@ -349,7 +353,8 @@ impl SoftwarePlatform {
     }
 
     fn qe_identity(&self) -> io::Result<String> {
-        let (issued, next) = (self.text(Duration::ZERO)?, self.text(COLLATERAL_LIFETIME)?);
+        let issued = self.text(Duration::ZERO)?;
+        let next = self.text(COLLATERAL_LIFETIME)?;
         let zeros = |count: usize| "0".repeat(count);
         Ok(format!(
             r#"{{"id":"TD_QE","version":2,"issueDate":"{issued}","nextUpdate":"{next}","tcbEvaluationDataNumber":17,"miscselect":"{}","miscselectMask":"FFFFFFFF","attributes":"{}","attributesMask":"{}","mrsigner":"{}","isvprodid":2,"tcbLevels":[{{"tcb":{{"isvsvn":4}},"tcbDate":"{issued}","tcbStatus":"UpToDate"}}]}}"#,
@@ -446,7 +451,8 @@ impl Quoter for SoftwarePlatform {
 
     fn collateral(&self) -> io::Result<QuoteCollateralV3> {
         let certificates = self.certificates()?;
-        let (tcb_info, qe_identity) = (self.tcb_info()?, self.qe_identity()?);
+        let tcb_info = self.tcb_info()?;
+        let qe_identity = self.qe_identity()?;
         Ok(QuoteCollateralV3 {
             pck_crl_issuer_chain: certificates.authority,
             root_ca_crl: certificates.root_revocations,

@@ -28,7 +28,8 @@ fn machine() -> SoftwarePlatform {
 /// Returns the ticket of a node on `machine`.
 fn ticket(machine: &SoftwarePlatform, peer: PeerId, generated_at: WallTime) -> Vec<u8> {
     let data = report_data(&peer, &NetworkId::from("net"), generated_at);
-    let (quote, collateral) = (machine.quote(&data), machine.collateral());
+    let quote = machine.quote(&data);
+    let collateral = machine.collateral();
     let evidence = Evidence::new(
         generated_at,
         quote.expect("the machine generates quotes"),

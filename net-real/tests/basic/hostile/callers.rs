@@ -52,7 +52,8 @@ fn start(id: u64, request: &[u8], change: fn(&mut Call)) -> Message {
 async fn share(node: &Network, messages: &[Message]) -> (Dialer, Arc<dyn Connection>, BiStream) {
     let dialer = Dialer::new(node).await;
     let connection = dialer.dial_admitted(FUNCTIONS_ALPN).await;
-    let (mut stream, mut frames) = (connection.open().await.expect("a stream"), BytesMut::new());
+    let mut stream = connection.open().await.expect("a stream");
+    let mut frames = BytesMut::new();
     for message in [&Message::Share].into_iter().chain(messages) {
         encode_frame(message, CALL_LEN_MAX, &mut frames).expect("the message fits");
     }
@@ -74,7 +75,8 @@ async fn a_bad_call_ends_only_itself() {
         start(3, SEVEN, |_| ()),
     ];
     let (_dialer, _connection, (_send, mut recv)) = share(&node, &calls).await;
-    let (mut frames, mut chunks) = (FrameBuffer::new(CALL_LEN_MAX), Vec::new());
+    let mut frames = FrameBuffer::new(CALL_LEN_MAX);
+    let mut chunks = Vec::new();
     let mut answers = std::collections::BTreeMap::new();
     while answers.len() < 4 {
         let read = poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024)).await;

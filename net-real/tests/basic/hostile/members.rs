@@ -70,7 +70,8 @@ impl Pair {
         violations: u64,
         attack: impl FnOnce(Attacker) -> F,
     ) {
-        let (before, counted) = (self.bond(), self.node.network.metrics().read().violations);
+        let before = self.bond();
+        let counted = self.node.network.metrics().read().violations;
         attack(Attacker::new(&self.node).await).await;
         assert_eq!(
             self.bond(),
@@ -86,8 +87,10 @@ impl Pair {
 
     /// Returns the time at which each end established the bond.
     fn bond(&self) -> [Option<Instant>; 2] {
-        let (node, other) = (&self.node, &self.other);
-        let (node_id, other_id) = (node.network.local().id(), other.network.local().id());
+        let node = &self.node;
+        let other = &self.other;
+        let node_id = node.network.local().id();
+        let other_id = other.network.local().id();
         [node.bonded_since(other_id), other.bonded_since(node_id)]
     }
 }
@@ -132,7 +135,8 @@ impl Attacker {
 
     /// Dials the node, completes admission, and opens a link.
     async fn link(&self) -> Link {
-        let (node, addresses) = (self.target.id, self.target.addresses.clone());
+        let node = self.target.id;
+        let addresses = self.target.addresses.clone();
         let dialled = self.endpoint.dial(Some(node), addresses, GROUPS_ALPN);
         let connection = dialled.await.expect("the node can be dialled");
         let stream = connection.open().await.expect("a stream can be opened");
@@ -178,7 +182,8 @@ impl Attacker {
     fn offer_as(&self, link: &Link, key: GroupKey, access: WriteAccess) -> Bytes {
         let rng = ChaCha8Rng::seed_from_u64(1);
         let mut bonds = Bonds::new(self.id(), Default::default(), rng);
-        let (group, peer) = (self.group, self.target.id);
+        let group = self.group;
+        let peer = self.target.id;
         let groups = BTreeSet::from([group]);
         let exported = link
             .connection

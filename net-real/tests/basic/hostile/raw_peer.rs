@@ -107,7 +107,8 @@ pub(crate) async fn write(send: &mut Box<dyn SendStream>, bytes: &[u8]) {
 
 /// Returns the hello that the node `local` sends on `connection` in a network without a secret.
 pub(crate) fn hello(connection: &dyn Connection, local: PeerId, network: &str) -> Vec<u8> {
-    let (network, side) = (NetworkId::from(network), connection.side());
+    let network = NetworkId::from(network);
+    let side = connection.side();
     let exporter = connection.export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes());
     let (dialer, acceptor) = match side {
         Side::Dialer => (local, connection.peer()),

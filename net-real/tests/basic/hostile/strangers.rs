@@ -96,7 +96,8 @@ async fn a_stranger_that_is_dialed_does_not_receive_the_network_id() {
     let (mut send, mut recv) = connection.accept().await.unwrap();
     let mut chunks = Vec::new();
     while let Ok(Some(_)) = poll_fn(|cx| recv.poll_read(cx, &mut chunks, 1_024)).await {}
-    let (hello, id) = (chunks.concat(), node.network_id());
+    let hello = chunks.concat();
+    let id = node.network_id();
     assert!(hello.len() > 32);
     assert!(!hello.windows(32).any(|bytes| bytes == id.as_bytes()));
     // The stranger cannot reflect the node's proof back to it.

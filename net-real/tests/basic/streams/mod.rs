@@ -330,7 +330,9 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
         count
     };
     soon("disconnection", lagging).await;
-    let (mut missed, mut received, mut reasons) = (0, 0, Vec::new());
+    let mut missed = 0;
+    let mut received = 0;
+    let mut reasons = Vec::new();
     let count_missed = async {
         while missed == 0 {
             tokio::select! {

@@ -199,7 +199,8 @@ async fn online_conditions_apply_on_both_sides() {
         let consumer = consumer.online_when(move |producers| producers.with_tags(Tag::from(tag)));
         consumer.build().unwrap()
     };
-    let (first, other) = (consumer("first"), consumer("other"));
+    let first = consumer("first");
+    let other = consumer("other");
     soon("one is online", first.when().online()).await.unwrap();
     soon("two are subscribed", producer.when().online())
         .await

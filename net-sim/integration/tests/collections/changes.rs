@@ -80,7 +80,8 @@ fn watch_that_resumes_after_each_item_receives_all_concurrent_writes() {
         let written = try_join_all((0..100).map(|key| map.insert(key, key))).await?;
         assert_eq!(written[0].version, written[99].version);
         let last = map.insert(50, 0).await?.version;
-        let (mut since, mut received) = (first, Vec::new());
+        let mut since = first;
+        let mut received = Vec::new();
         while since != last {
             let next = map.watch_range(10..90, since).next().await;
             let changed = next.ok_or("the map has stopped")??;

@@ -55,7 +55,8 @@ async fn teller(network: Network, first: u32, committed: Rc<Cell<u32>>) -> AppRe
     for nth in first.. {
         network.clock().sleep(Duration::from_millis(20)).await;
         // Concurrent transfers overlap with this one in only one account.
-        let (from, to) = (nth % ACCOUNTS, (nth + 1) % ACCOUNTS);
+        let from = nth % ACCOUNTS;
+        let to = (nth + 1) % ACCOUNTS;
         if transfer(&accounts, from, to).await.unwrap_or(false) {
             committed.set(committed.get() + 1);
         }

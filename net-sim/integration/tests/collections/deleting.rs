@@ -103,9 +103,8 @@ async fn host(network: Network, name: &'static str, hosts: Hosts) -> AppResult {
 
 fn run<F: Future<Output = ()> + 'static>(script: fn(Control, Hosts) -> F) {
     check(1, move |seed| {
-        let (hosts, disk) = (Hosts::default(), |it: smalti_core::NetworkBuilder| {
-            it.with_data_dir("data")
-        });
+        let hosts = Hosts::default();
+        let disk = |it: smalti_core::NetworkBuilder| it.with_data_dir("data");
         let mut simulation =
             Simulation::new(seed).service_with("seed", disk, |_| std::future::pending());
         for name in OLD.into_iter().chain(NEW) {

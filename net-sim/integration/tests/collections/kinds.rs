@@ -53,7 +53,8 @@ fn vec_operations_return_their_results() {
             batch.remove(0);
             assert_eq!(out_of_bounds(&items.commit(batch).await), (0, 0));
             let mut batch = items.batch();
-            let (last, index) = (batch.pop_back(), batch.push_back(text("z")));
+            let last = batch.pop_back();
+            let index = batch.push_back(text("z"));
             let results = items.commit(batch).await?;
             assert_eq!(results.get(&last)?, Some(text("e")));
             assert_eq!(results.get(&index)?, 2);

@@ -78,7 +78,8 @@ fn a_change_stream_keeps_up_with_continuous_background_jobs() {
         let config = CollectionConfig::default().with_consensus_config(config);
         let map = Map::<u32, u32>::builder(&node, "map").with_config(config);
         let map = &map.online_writer().await?;
-        let (mut changes, written) = (map.watch(None), &Cell::new(0));
+        let mut changes = map.watch(None);
+        let written = &Cell::new(0);
         let writers = join_all((0..8).map(async |key| {
             sleep(key * SECOND / 300).await;
             for value in 0..50 {

@@ -81,14 +81,17 @@ fn run<F: Future<Output = AppResult> + 'static>(
         });
     }
     let slot = Rc::new(RefCell::new(None));
-    let (control, test) = (slot.clone(), Rc::new(test));
+    let control = slot.clone();
+    let test = Rc::new(test);
     let simulation = simulation.script(move |control| {
         control.links(LinkFaults::constant(Duration::from_millis(1)));
         slot.replace(Some(control));
         async {}
     });
     let simulation = simulation.client("test", move || {
-        let (control, cluster, test) = (control.clone(), cluster.clone(), test.clone());
+        let control = control.clone();
+        let cluster = cluster.clone();
+        let test = test.clone();
         async move {
             sleep(25 * SECOND).await;
             assert_eq!(cluster.writers.borrow().len(), writers);

@@ -131,9 +131,11 @@ fn map_survives_leader_crash_without_losing_writes() {
     let mut simulation = Simulation::new(102);
     let leaders: Rc<RefCell<BTreeMap<&str, bool>>> = Rc::default();
     for name in WRITERS {
-        let (acknowledged, leaders) = (acknowledged.clone(), leaders.clone());
+        let acknowledged = acknowledged.clone();
+        let leaders = leaders.clone();
         simulation = simulation.service(name, move |network| {
-            let (acknowledged, leaders) = (acknowledged.clone(), leaders.clone());
+            let acknowledged = acknowledged.clone();
+            let leaders = leaders.clone();
             async move {
                 let map = NumbersByName::builder(&network, ID).online_writer().await?;
                 for number in 0.. {
@@ -165,7 +167,8 @@ fn map_survives_leader_crash_without_losing_writes() {
         }
     });
     let simulation = simulation.script(move |control| {
-        let (acknowledged, leaders) = (acknowledged.clone(), leaders.clone());
+        let acknowledged = acknowledged.clone();
+        let leaders = leaders.clone();
         async move {
             control
                 .wait_until(|| acknowledged.borrow().len() >= 200)
@@ -229,7 +232,8 @@ fn late_joiner_receives_snapshot_while_writes_continue() {
                 .zip(0..)
                 .all(|((key, value), number)| { (key, value) == (number, [number; 32]) })
         );
-        let (log, applied) = (map.status().log(), map.status().applied);
+        let log = map.status().log();
+        let applied = map.status().applied;
         assert!(
             !log.contains(&Index(1)) && log.contains(&applied),
             "{log:?}"

@@ -142,7 +142,8 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         }
     } else if is_complete {
         let all = AllCollections::<Required>::open(network, stored).await;
-        let (map, both) = (all.map.clone()?, [required(0), required(1)]);
+        let map = all.map.clone()?;
+        let both = [required(0), required(1)];
         assert_eq!([0, 1].map(|key| map.get(&key).unwrap()), both);
         assert_eq!(all.list.clone()?.iter().collect::<Vec<_>>(), both);
         let queue = all.queue.clone()?;

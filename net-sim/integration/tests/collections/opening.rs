@@ -54,7 +54,8 @@ fn a_second_open_shares_the_collection_only_if_types_and_settings_are_equal() {
     async fn run(network: Network) -> AppResult {
         let open = || Numbers::builder(&network, "map");
         let (first, second) = join(open().online_writer(), open().online_writer()).await;
-        let (first, second) = (first?, second?);
+        let first = first?;
+        let second = second?;
         first.insert(1, 10).await?;
         drop(first);
         assert_eq!(second.insert(1, 11).await?.output, Some(10));

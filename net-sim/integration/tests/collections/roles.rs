@@ -66,8 +66,11 @@ fn a_node_with_only_the_verifier_is_a_read_only_client() {
 fn a_reader_preserves_the_contents_for_a_new_writer() {
     let has_left: Rc<RefCell<bool>> = Rc::default();
     let read: Rc<RefCell<u32>> = Rc::default();
-    let (of_first, of_reader, of_second) = (read.clone(), read.clone(), read);
-    let (signals, waits) = (has_left.clone(), has_left);
+    let of_first = read.clone();
+    let of_reader = read.clone();
+    let of_second = read;
+    let signals = has_left.clone();
+    let waits = has_left;
     let simulation = Simulation::new(164)
         .service("reader", move |network| {
             let read = of_reader.clone();
@@ -84,7 +87,8 @@ fn a_reader_preserves_the_contents_for_a_new_writer() {
             }
         })
         .host("first writer", move |network| {
-            let (has_left, read) = (signals.clone(), of_first.clone());
+            let has_left = signals.clone();
+            let read = of_first.clone();
             async move {
                 let map = Numbers::builder(&network, ID)
                     .with_config(writing())
@@ -103,7 +107,8 @@ fn a_reader_preserves_the_contents_for_a_new_writer() {
             }
         })
         .host("second writer", move |network| {
-            let (has_left, read) = (waits.clone(), of_second.clone());
+            let has_left = waits.clone();
+            let read = of_second.clone();
             async move {
                 while !*has_left.borrow() {
                     sleep(Duration::from_millis(100)).await;

@@ -57,7 +57,8 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
 async fn follow(network: Network) -> AppResult {
     let map = Numbers::builder(&network, ID).online_reader().await?;
     let mut changes = map.watch(None);
-    let (mut at, mut received) = (None::<Version>, Vec::new());
+    let mut at = None::<Version>;
+    let mut received = Vec::new();
     let lagged = loop {
         match changes.next().await.ok_or("the map has stopped")? {
             Ok(changed) => {
@@ -166,11 +167,13 @@ async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
 fn discarded_entries_can_be_written_again() {
     let done: Rc<Cell<u32>> = Rc::default();
     let has_all: Rc<Cell<bool>> = Rc::default();
-    let (written, seen) = (done.clone(), has_all.clone());
+    let written = done.clone();
+    let seen = has_all.clone();
     let simulation = Simulation::new(152)
         .without_bootstrap()
         .service("a", move |network| {
-            let (done, has_all) = (written.clone(), seen.clone());
+            let done = written.clone();
+            let has_all = seen.clone();
             async move {
                 let map = Numbers::builder(&network, ID).online_writer().await?;
                 for key in 0..5 {
@@ -193,7 +196,8 @@ fn discarded_entries_can_be_written_again() {
             move |network| reapply(network, done.clone())
         });
     let simulation = simulation.script(move |control| {
-        let (done, has_all) = (done.clone(), has_all.clone());
+        let done = done.clone();
+        let has_all = has_all.clone();
         async move {
             split(&control, &["c"], &done).await;
             control.repair_all();

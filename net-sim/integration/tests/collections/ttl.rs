@@ -285,7 +285,8 @@ fn changes_of_other_keys_do_not_lag_a_watch() {
     let simulation = Simulation::new(172).host("a", |network| async move {
         let map = Numbers::builder(&network, "tokens").online_writer().await?;
         let since = map.insert(1, 0).await?.version;
-        let (mut waiting, mut idle) = (map.watch_key(1, since), map.watch_key(1, since));
+        let mut waiting = map.watch_key(1, since);
+        let mut idle = map.watch_key(1, since);
         let write = async {
             // Each write fills the whole history.
             for _ in 0..2 {

@@ -303,7 +303,8 @@ fn two_versions_share_map_during_rolling_upgrade() {
     let seen = board.seen.borrow();
     assert!(seen.iter().all(|it| *it == seen[0]), "{seen:?}");
     let bread = seen[0].iter().find(|(name, _)| name == "bread");
-    let (raised, bread) = (board.raised_in_all.get(), bread.unwrap().1);
+    let raised = board.raised_in_all.get();
+    let bread = bread.unwrap().1;
     // The last write of each crashed host may or may not have committed.
     assert!((raised..=raised + 3).contains(&bread), "{raised}, {bread}");
 }
@@ -330,9 +331,11 @@ fn new_variant_is_rejected_until_all_voters_can_decode_it() {
     let are_new: Rc<[Cell<bool>; 3]> = Rc::default();
     let mut simulation = Simulation::new(135);
     for (host, name) in HOSTS.into_iter().enumerate() {
-        let (refused, are_new) = (refused.clone(), are_new.clone());
+        let refused = refused.clone();
+        let are_new = are_new.clone();
         simulation = simulation.service(name, move |network| {
-            let (refused, are_new) = (refused.clone(), are_new.clone());
+            let refused = refused.clone();
+            let are_new = are_new.clone();
             async move {
                 if !are_new[host].get() {
                     let marks = Map::<u32, fewer::Mark>::builder(&network, ID)
@@ -376,7 +379,8 @@ fn new_variant_is_rejected_until_all_voters_can_decode_it() {
         Ok(())
     });
     let simulation = simulation.script(move |control| {
-        let (refused, are_new) = (refused.clone(), are_new.clone());
+        let refused = refused.clone();
+        let are_new = are_new.clone();
         async move {
             for (host, name) in HOSTS.into_iter().enumerate() {
                 // Wait until the previously restarted node has caught up.

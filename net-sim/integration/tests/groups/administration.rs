@@ -90,7 +90,8 @@ fn a_release_that_a_recovery_has_lost_does_not_block_its_key() {
             let durable = CollectionConfig::default().with_storage(Storage::Durable);
             let builder = Leases::<u8>::builder(&network, "locks").with_config(durable);
             let locks = builder.with_time_to_live(TTL).client().await?;
-            let (released, retained) = (locks.lock(0).await?, locks.lock(1).await?);
+            let released = locks.lock(0).await?;
+            let retained = locks.lock(1).await?;
             sleep(Duration::from_secs(1)).await;
             stage.set(1);
             sleep(Duration::from_secs(10)).await;

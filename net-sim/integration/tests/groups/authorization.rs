@@ -372,7 +372,8 @@ fn proofs_are_valid_only_for_their_connection_and_group() {
     let access = WriteAccess::Writer(WRITE_KEY);
     let operator = OperatorProof::new(&session, &keys);
     let member = MemberProof::new(&session, &KEY, &access);
-    let (exporter, group) = ([2; 32], OTHER_KEY.group_id(Some(&verifier)));
+    let exporter = [2; 32];
+    let group = OTHER_KEY.group_id(Some(&verifier));
     for (session, is_valid) in [
         (session, true),
         (

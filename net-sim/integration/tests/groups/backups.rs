@@ -249,7 +249,8 @@ fn poisoned_group_resumes_after_all_members_skip_entry() {
             move |network| add(network, name, shared.clone()),
         );
     }
-    let (for_operator, for_script) = (shared.clone(), shared.clone());
+    let for_operator = shared.clone();
+    let for_script = shared.clone();
     simulation
         .service_with(
             "operator",

@@ -66,7 +66,8 @@ async fn run_node(
 /// running, that node is replaced by a node with a new key.
 #[test]
 fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
-    let (notes, phase) = (Observations::default(), Rc::new(Cell::new(Phase::Begun)));
+    let notes = Observations::default();
+    let phase = Rc::new(Cell::new(Phase::Begun));
     let boots = Cell::new(0);
     let mut simulation = Simulation::new(41).service_with(
         "seed",
@@ -83,13 +84,15 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
         ("b", Phase::Begun),
         ("late", Phase::Replaced),
     ] {
-        let (notes, phase) = (notes.clone(), phase.clone());
+        let notes = notes.clone();
+        let phase = phase.clone();
         simulation = simulation.host_on_runtime(name, move |runtime| {
             run_node(runtime, name, begins, phase.clone(), notes.clone())
         });
     }
     let simulation = simulation.script(move |control| {
-        let (notes, phase) = (notes.clone(), phase.clone());
+        let notes = notes.clone();
+        let phase = phase.clone();
         async move {
             // The name does not resolve yet, so no node may create the group.
             control.sleep(Duration::from_secs(20)).await;
@@ -123,7 +126,8 @@ fn no_second_group_is_created_if_the_bootstrap_peer_is_replaced() {
 /// recognize itself.
 #[test]
 fn bootstrap_peer_accepts_its_own_address() {
-    let (notes, phase) = (Observations::default(), Rc::new(Cell::new(Phase::Begun)));
+    let notes = Observations::default();
+    let phase = Rc::new(Cell::new(Phase::Begun));
     let own = notes.clone();
     let mut simulation = Simulation::new(42).service_with(
         "door",
@@ -142,13 +146,15 @@ fn bootstrap_peer_accepts_its_own_address() {
         },
     );
     for name in ["a", "b"] {
-        let (notes, phase) = (notes.clone(), phase.clone());
+        let notes = notes.clone();
+        let phase = phase.clone();
         simulation = simulation.host_on_runtime(name, move |runtime| {
             run_node(runtime, name, Phase::Begun, phase.clone(), notes.clone())
         });
     }
     let simulation = simulation.script(move |control| {
-        let (notes, phase) = (notes.clone(), phase.clone());
+        let notes = notes.clone();
+        let phase = phase.clone();
         async move {
             let all = || {
                 ["a", "b"]

@@ -170,20 +170,23 @@ fn run(
     consensus: ConsensusConfig,
     script: impl AsyncFn(&Control, &Nodes) + 'static,
 ) -> String {
-    let (nodes, script) = (Nodes::default(), Rc::new(script));
+    let nodes = Nodes::default();
+    let script = Rc::new(script);
     let simulation = Simulation::new(1)
         .without_tokio_timers()
         .without_bootstrap();
     let mut simulation = simulation.duration(Duration::from_secs(400));
     let consensus = Rc::new(consensus);
     for &host in hosts {
-        let (nodes, consensus) = (nodes.clone(), consensus.clone());
+        let nodes = nodes.clone();
+        let consensus = consensus.clone();
         simulation = simulation.host_on_runtime(host, move |it| {
             node(it, host, nodes.clone(), ConsensusConfig::clone(&consensus))
         });
     }
     let simulation = simulation.script(move |control| {
-        let (nodes, script) = (nodes.clone(), script.clone());
+        let nodes = nodes.clone();
+        let script = script.clone();
         async move {
             script(&control, &nodes).await;
             nodes.is_over.set(true);

@@ -122,7 +122,8 @@ fn members(
 ) -> Simulation {
     let mut simulation = Simulation::new(1).duration(Duration::from_secs(60));
     for (host, error_offset) in error_offset.into_iter().enumerate() {
-        let (config, reports) = (config.clone(), reports.clone());
+        let config = config.clone();
+        let reports = reports.clone();
         simulation = simulation.service(&format!("host-{host}"), move |network| {
             work(network, host, error_offset, config.clone(), reports.clone())
         });

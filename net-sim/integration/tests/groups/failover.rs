@@ -51,7 +51,8 @@ fn pause(seed: u64) -> Duration {
     let measured = Rc::new(RefCell::new(None));
     let pause = measured.clone();
     let simulation = simulation.script(move |control| {
-        let (notes, pause) = (notes.clone(), pause.clone());
+        let notes = notes.clone();
+        let pause = pause.clone();
         async move {
             let leader = || {
                 HOSTS
@@ -100,7 +101,8 @@ fn writes_after_starvation(seed: u64, pauses_followers: bool) -> usize {
     let writes = Rc::new(RefCell::new(0));
     let counted = writes.clone();
     let simulation = simulation.script(move |control| {
-        let (notes, counted) = (notes.clone(), counted.clone());
+        let notes = notes.clone();
+        let counted = counted.clone();
         async move {
             let leads = |host: &&str| notes.leader_of(host).is_some();
             control.wait_until(|| HOSTS.iter().any(leads)).await;

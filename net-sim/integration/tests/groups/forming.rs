@@ -108,7 +108,7 @@ fn group_stays_available_after_leader_crash() {
         let notes = notes.clone();
         let peers = HOSTS.map(|host| (simulation.peer_id(host), host));
         simulation = simulation.service(name, move |network| {
-            let (notes, peers) = (notes.clone(), peers);
+            let notes = notes.clone();
             async move {
                 let group = join(&network).await?;
                 loop {

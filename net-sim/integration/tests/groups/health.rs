@@ -67,7 +67,8 @@ async fn node(network: Network, me: usize, nodes: ClusterHealth) -> AppResult {
 
 /// Starts three nodes, and runs `script` once all are ready. Returns the logged warnings.
 fn run(script: impl AsyncFn(&Control, &ClusterHealth) + 'static) -> String {
-    let (nodes, script) = (ClusterHealth::default(), Rc::new(script));
+    let nodes = ClusterHealth::default();
+    let script = Rc::new(script);
     let mut simulation = Simulation::new(1).without_tokio_timers();
     for (me, host) in HOSTS.into_iter().enumerate() {
         let nodes = nodes.clone();
@@ -78,7 +79,8 @@ fn run(script: impl AsyncFn(&Control, &ClusterHealth) + 'static) -> String {
         );
     }
     let simulation = simulation.script(move |control| {
-        let (nodes, script) = (nodes.clone(), script.clone());
+        let nodes = nodes.clone();
+        let script = script.clone();
         async move {
             let is_ready = |it: &ObservedHealth| it.holds_lease && it.readyz.is_none();
             let all_ready = || nodes.borrow().iter().all(is_ready);

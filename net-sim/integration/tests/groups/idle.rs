@@ -131,7 +131,8 @@ impl IdleHost {
 
     /// Returns whether this host sends `request`.
     fn sends(&self, request: RequestKind, group: &Group<Journal>) -> bool {
-        let (status, me) = (group.status(), self.network.local().addr().id);
+        let status = group.status();
+        let me = self.network.local().addr().id;
         let mut followers = status
             .voters
             .iter()
@@ -198,7 +199,8 @@ function!(Echo = fn(u64) -> u64, "echo");
 
 /// Host `a` serves calls and produces messages. Host `b` calls, consumes and locks.
 async fn service_user(host: IdleHost) -> AppResult {
-    let (network, stream) = (&host.network, StreamId::from("messages"));
+    let network = &host.network;
+    let stream = StreamId::from("messages");
     let locks = Leases::<u8>::builder(network, LOCKS)
         .online_writer()
         .await?;
@@ -250,7 +252,8 @@ fn latencies<F: Future<Output = AppResult> + 'static>(
     for &name in hosts {
         let run = run.clone();
         simulation = simulation.service(name, move |network| {
-            let (started, run) = (network.clock().now(), run.clone());
+            let started = network.clock().now();
+            let run = run.clone();
             app(IdleHost {
                 name,
                 network,

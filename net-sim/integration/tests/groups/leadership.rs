@@ -79,7 +79,8 @@ fn with_group<F>(
     }
     let script = Rc::new(script);
     let simulation = simulation.script(move |control| {
-        let (groups, script) = (groups.clone(), script.clone());
+        let groups = groups.clone();
+        let script = script.clone();
         async move {
             control.sleep(20 * SECOND).await;
             let mut hosts = HOSTS.map(|name| (name, groups.borrow()[name].clone()));
@@ -105,7 +106,8 @@ fn a_transfer_reports_its_result() {
 
         let voters = leader.status().voters;
         let mut others = voters.iter().copied().filter(|it| Some(*it) != first);
-        let (target, other) = (others.next(), others.next());
+        let target = others.next();
+        let other = others.next();
         let results = future::join3(
             leader.transfer_leadership(target),
             leader.transfer_leadership(target),

@@ -116,9 +116,11 @@ fn assert_last_member_continues(seed: u64, later: Duration) {
     let mut simulation = Simulation::new(seed).duration(Duration::from_secs(120));
     let has_left = Rc::new(Cell::new(0));
     for name in ["a", "b", "c"] {
-        let (notes, has_left) = (notes.clone(), has_left.clone());
+        let notes = notes.clone();
+        let has_left = has_left.clone();
         simulation = simulation.service(name, move |network| {
-            let (notes, has_left) = (notes.clone(), has_left.clone());
+            let notes = notes.clone();
+            let has_left = has_left.clone();
             async move {
                 let group = join(&network).await?;
                 group.when().online().await?;
@@ -148,7 +150,8 @@ fn assert_last_member_continues(seed: u64, later: Duration) {
     }
     let observations = notes.clone();
     let simulation = simulation.script(move |control| {
-        let (observations, has_left) = (observations.clone(), has_left.clone());
+        let observations = observations.clone();
+        let has_left = has_left.clone();
         partition_last_member(control, observations, has_left, later)
     });
     simulation.run().expect("the last member should continue");
@@ -182,6 +185,7 @@ async fn partition_last_member(
         .await;
     let took = control.elapsed() - healed_at;
     assert!(took < Duration::from_secs(15), "{took:?}");
-    let (applied, acknowledged) = (observations.applied_by("c"), observations.acknowledged());
+    let applied = observations.applied_by("c");
+    let acknowledged = observations.acknowledged();
     assert!(acknowledged.iter().all(|line| applied.contains(line)));
 }

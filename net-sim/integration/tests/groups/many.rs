@@ -74,14 +74,16 @@ pub(crate) fn with_groups<F: Future<Output = ()> + 'static>(
         .with_production_settings()
         .duration(1_000 * SECOND);
     for name in HOSTS {
-        let (hosts, config) = (hosts.clone(), config.clone());
+        let hosts = hosts.clone();
+        let config = config.clone();
         simulation = simulation.service(name, move |network| {
             member(network, name, (count, config.clone()), hosts.clone())
         });
     }
     let script = Rc::new(script);
     let simulation = simulation.script(move |control| {
-        let (hosts, script) = (hosts.clone(), script.clone());
+        let hosts = hosts.clone();
+        let script = script.clone();
         async move {
             control.links(LinkFaults::constant(Duration::from_millis(1)));
             control.sleep(15 * SECOND).await;

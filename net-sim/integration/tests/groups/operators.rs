@@ -126,13 +126,15 @@ fn hosts(seed: u64, names: &Names, requests: &Rc<RefCell<OperatorRequests>>) -> 
 #[cfg(feature = "long")]
 #[test]
 fn operator_transfers_leadership_removes_dead_voter_and_forces_recovery() {
-    let (names, requests) = (Names::default(), Rc::default());
+    let names = Names::default();
+    let requests = Rc::default();
     let simulation = hosts(7, &names, &requests);
     let simulation = simulation.service_with(
         "operator",
         |builder| builder.with_network_secret(SECRET),
         move |network| {
-            let (names, requests) = (names.clone(), requests.clone());
+            let names = names.clone();
+            let requests = requests.clone();
             operate(Operator { network, names }, requests)
         },
     );
@@ -245,7 +247,9 @@ fn a_node_that_names_operators_accepts_only_those_and_requires_no_write_key() {
     let is_done = Rc::new(RefCell::new(false));
     let wait_for = is_done.clone();
     let run_operator = move |network: Network| {
-        let (names, expected, is_done) = (names.clone(), expected.clone(), is_done.clone());
+        let names = names.clone();
+        let expected = expected.clone();
+        let is_done = is_done.clone();
         async move {
             let operator = Operator { network, names };
             let reports = loop {

@@ -74,7 +74,8 @@ fn partitioned_minority_is_unavailable_and_no_acknowledged_write_is_lost() {
             control.partition(minority.clone(), majority.clone());
             let partitioned_at = control.elapsed();
             control.sleep(IN_FLIGHT_GRACE).await;
-            let (writes, reads) = (notes.acknowledged().len(), notes.queried_hosts().len());
+            let writes = notes.acknowledged().len();
+            let reads = notes.queried_hosts().len();
             // The majority elects a new leader within two election timeouts and stays available.
             control
                 .wait_until(|| {

@@ -270,6 +270,7 @@ fn recovery_is_reported_only_after_it_is_durable() {
         }
     });
     simulation.run().expect("the group should recover");
-    let (reported, found) = (generations.reported.borrow(), generations.found.borrow());
+    let reported = generations.reported.borrow();
+    let found = generations.found.borrow();
     assert_eq!(found[1], Some(reported[0]), "before: {:?}", found[0]);
 }

@@ -49,7 +49,8 @@ async fn open(network: &Network, host: &str) -> Result<Maps, Box<dyn Error + Sen
 /// Runs `work` on the host `actor`, and asserts that no election takes place. Returns the number of
 /// bytes that the host has sent.
 fn run(actor: &'static str, work: impl AsyncFn(&Maps) -> AppResult + Copy + 'static) -> u64 {
-    let (is_done, sent) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
+    let is_done = Rc::new(Cell::new(false));
+    let sent = Rc::new(Cell::new(0));
     let mut simulation = Simulation::new(1)
         .with_production_settings()
         .duration(120 * SECOND);
@@ -73,7 +74,8 @@ fn run(actor: &'static str, work: impl AsyncFn(&Maps) -> AppResult + Copy + 'sta
     }
     let result = sent.clone();
     let simulation = simulation.script(move |control| {
-        let (is_done, sent) = (is_done.clone(), sent.clone());
+        let is_done = is_done.clone();
+        let sent = sent.clone();
         async move {
             control.links(
                 LinkFaults::constant(RTT / 2)
@@ -91,7 +93,8 @@ fn run(actor: &'static str, work: impl AsyncFn(&Maps) -> AppResult + Copy + 'sta
 /// Writes `count` values of `len` bytes concurrently, and asserts that they cross `hops` links in
 /// little more than the transmission time. Meanwhile, both maps must stay responsive.
 async fn write([busy, other]: &Maps, count: u64, len: usize, hops: u32) -> AppResult {
-    let (begun, is_done) = (Instant::now(), Cell::new(false));
+    let begun = Instant::now();
+    let is_done = Cell::new(false);
     let writes = async {
         let result = try_join_all((0..count).map(|key| busy.insert(key, "x".repeat(len)))).await;
         is_done.set(true);
@@ -109,10 +112,8 @@ async fn write([busy, other]: &Maps, count: u64, len: usize, hops: u32) -> AppRe
         AppResult::Ok(())
     };
     let (took, others) = futures_util::future::join(writes, others).await;
-    let (took, transmission) = (
-        took?,
-        SECOND * (count as usize * len) as u32 / BANDWIDTH as u32,
-    );
+    let took = took?;
+    let transmission = SECOND * (count as usize * len) as u32 / BANDWIDTH as u32;
     println!("{count} x {len} B: {took:.1?}, of which one link requires {transmission:.1?}");
     assert!(took < transmission * hops * 3 / 2, "{took:?}");
     others

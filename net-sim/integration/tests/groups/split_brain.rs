@@ -77,23 +77,28 @@ fn run_split_brain(
     left: &[(&'static str, u32)],
     right: &[(&'static str, u32)],
 ) -> (BTreeSet<Line>, BTreeSet<Line>, DiscardReports) {
-    let (notes, reports) = (Observations::default(), DiscardReports::default());
+    let notes = Observations::default();
+    let reports = DiscardReports::default();
     let simulation = Simulation::new(seed).without_bootstrap();
     let mut simulation = simulation.duration(Duration::from_secs(180));
     let hosts: Vec<_> = left.iter().chain(right).copied().collect();
     for (name, lines) in hosts.iter().copied() {
-        let (notes, reports) = (notes.clone(), reports.clone());
+        let notes = notes.clone();
+        let reports = reports.clone();
         simulation = simulation.service(name, move |network| {
             run_member(network, name, lines, notes.clone(), reports.clone())
         });
     }
     let names =
         |part: &[(&'static str, u32)]| part.iter().map(|(name, _)| *name).collect::<Vec<_>>();
-    let (left, right) = (names(left), names(right));
+    let left = names(left);
+    let right = names(right);
     let seen = notes.clone();
     let simulation = simulation.script(move |control| {
-        let (notes, left, right, hosts) =
-            (seen.clone(), left.clone(), right.clone(), hosts.clone());
+        let notes = seen.clone();
+        let left = left.clone();
+        let right = right.clone();
+        let hosts = hosts.clone();
         async move {
             control.partition(left.clone(), right.clone());
             // The left side creates the older generation.

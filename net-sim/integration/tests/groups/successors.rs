@@ -31,12 +31,14 @@ async fn node(network: Network, host: &'static str, observed: ObservedCounts) ->
 /// with five. Returns the time until all nodes have all five entries, or `None` if that takes more
 /// than a minute.
 fn outage(seed: u64, name: fn(NetworkBuilder, &str) -> NetworkBuilder) -> Option<Duration> {
-    let (observed, outage) = (ObservedCounts::default(), Rc::new(Cell::new(None)));
+    let observed = ObservedCounts::default();
+    let outage = Rc::new(Cell::new(None));
     let simulation = Simulation::new(seed).without_tokio_timers();
     let simulation = simulation.duration(Duration::from_secs(200));
     let mut simulation = simulation.service("bootstrap", |_| std::future::pending());
     for host in HOSTS {
-        let (observed, boots) = (observed.clone(), Cell::new(0));
+        let observed = observed.clone();
+        let boots = Cell::new(0);
         let configure = move |builder: NetworkBuilder| {
             let key = format!("{host} {}", boots.replace(boots.get() + 1));
             name(builder.with_secret_key(SecretKey::from(&*key)), host)
@@ -46,7 +48,8 @@ fn outage(seed: u64, name: fn(NetworkBuilder, &str) -> NetworkBuilder) -> Option
     }
     let result = outage.clone();
     let simulation = simulation.script(move |control| {
-        let (observed, outage) = (observed.clone(), outage.clone());
+        let observed = observed.clone();
+        let outage = outage.clone();
         async move {
             let all_have = |keys| {
                 let has = |host| observed.borrow().get(host) == Some(&(3, keys));

@@ -66,7 +66,8 @@ impl Member {
         let host = self.network.local().id().to_string();
         let mut number = 0;
         while self.elapsed() < seconds(at) {
-            let (host, begun) = (host.clone(), self.elapsed());
+            let host = host.clone();
+            let begun = self.elapsed();
             self.group.execute(Line { host, number }).await?;
             let took = self.elapsed() - begun;
             assert!(took < PAUSE_MAX, "a write at {begun:?} took {took:?}");

@@ -18,7 +18,8 @@ use crate::groups::many::{HOSTS, SECOND};
 
 /// Runs `test` on three nodes. The paths of `a` have `rtt_ms` and `kbit`, and the other is a LAN.
 fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> AppResult + 'static) {
-    let (nodes, test) = (Rc::new(RefCell::new(BTreeMap::new())), Rc::new(test));
+    let nodes = Rc::new(RefCell::new(BTreeMap::new()));
+    let test = Rc::new(test);
     let mut simulation = Simulation::new(1)
         .with_production_settings()
         .without_tokio_timers();
@@ -37,7 +38,8 @@ fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> App
         std::future::ready(())
     });
     let simulation = simulation.client("test", move || {
-        let (nodes, test) = (nodes.clone(), test.clone());
+        let nodes = nodes.clone();
+        let test = test.clone();
         let control = control.clone();
         async move {
             let control = control.get().expect("the script starts first");

@@ -11,7 +11,8 @@ use smalti_sim::{AppResult, Simulation, sleep};
 
 /// Opens a producer, a consumer, a handler and a caller with the same name.
 fn open(network: &Network, name: &str) -> impl Sized + use<> {
-    let (streams, functions) = (network.streams(), network.functions());
+    let streams = network.streams();
+    let functions = network.functions();
     let producer = streams.producer::<u32>().with_stream_id(name).build();
     let consumer = streams.consumer::<u32>().with_stream_id(name).build();
     let handler = functions.handler::<u32, u32, Never>(name);

@@ -110,7 +110,8 @@ fn loop_of_ready_operations_lets_other_tasks_run() {
 }
 
 async fn count_yields(future: impl Future<Output = ()>) -> u64 {
-    let (mut future, mut polls) = (pin!(future), 0);
+    let mut future = pin!(future);
+    let mut polls = 0;
     poll_fn(|cx| {
         polls += 1;
         future.as_mut().poll(cx)

@@ -35,7 +35,8 @@ type App = fn(Network, usize, Active) -> futures_util::future::LocalBoxFuture<'s
 fn measure(name: &str, limit: Duration, app: App) {
     let times = Arc::new(Mutex::new(Vec::new()));
     for seed in 0..5 {
-        let (active, times) = (Active::default(), times.clone());
+        let active = Active::default();
+        let times = times.clone();
         let mut simulation = Simulation::new(seed).without_tokio_timers();
         for (host, name) in HOSTS.into_iter().chain(["client"]).enumerate() {
             let active = active.clone();
@@ -43,12 +44,14 @@ fn measure(name: &str, limit: Duration, app: App) {
                 simulation.service(name, move |network| app(network, host, active.clone()));
         }
         let simulation = simulation.script(move |control| {
-            let (active, times) = (active.clone(), times.clone());
+            let active = active.clone();
+            let times = times.clone();
             async move {
                 control
                     .sleep(8 * SECOND + SECOND * seed as u32 * 7 / 11)
                     .await;
-                let (first, start) = (active.get(), control.elapsed());
+                let first = active.get();
+                let start = control.elapsed();
                 control.crash(HOSTS[first.unwrap()]);
                 control
                     .eventually(limit, "the work moves", || active.get() != first)

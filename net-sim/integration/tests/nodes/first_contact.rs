@@ -28,7 +28,8 @@ fn leave_after_first_contact(seed: u64, contacts: u16, delay: Duration) {
         for port in 5_001..=5_000 + contacts {
             others.push(start(port).await?);
         }
-        let (id, address) = (leaver.local().id(), leaver.local().addr());
+        let id = leaver.local().id();
+        let address = leaver.local().addr();
         let syncs = others
             .iter()
             .map(|other| other.discovery().sync_with(address.clone()));

@@ -184,7 +184,8 @@ type ExecutionCounts = Arc<Mutex<BTreeMap<u64, u32>>>;
 async fn work(network: Network, runs: ExecutionCounts) -> AppResult {
     let clock = network.clock();
     let run = move |number: u64| {
-        let (clock, runs) = (clock.clone(), runs.clone());
+        let clock = clock.clone();
+        let runs = runs.clone();
         async move {
             *runs
                 .lock()

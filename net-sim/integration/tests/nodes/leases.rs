@@ -86,7 +86,8 @@ fn changes_report_each_holder_and_each_new_value() {
     let simulation = Simulation::new(0)
         .host("observer", |network| async move {
             let shards = Leases::<u8, u32>::builder(&network, LOCKS).writer().await?;
-            let (mut changes, mut received) = (shards.watch(None), Vec::new());
+            let mut changes = shards.watch(None);
+            let mut received = Vec::new();
             while received.len() < 4 {
                 received.extend(changes.next().await.ok_or("stopped")??.changes);
             }

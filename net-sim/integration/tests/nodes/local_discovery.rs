@@ -30,10 +30,13 @@ where
     let simulation = Simulation::new(seed).duration(Duration::from_secs(60));
     let mut simulation = simulation.without_bootstrap();
     for (index, (name, starts)) in (0..).zip(HOSTS.iter().zip(starts)) {
-        let (key, app, starts) = (simulation.secret_key(name), app.clone(), *starts);
+        let key = simulation.secret_key(name);
+        let app = app.clone();
+        let starts = *starts;
         let address = ([192, 168, 0, 1 + index], 4_400).into();
         simulation = simulation.host_on_runtime(name, move |runtime: Arc<dyn Backend>| {
-            let (key, app) = (key.clone(), app.clone());
+            let key = key.clone();
+            let app = app.clone();
             async move {
                 let starts = runtime.now() + starts;
                 runtime.sleep_until(starts, "start").await;

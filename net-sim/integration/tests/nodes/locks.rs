@@ -21,20 +21,16 @@ type SharedValue<T> = Arc<Mutex<T>>;
 fn cluster<T: Default + 'static, F: Future<Output = AppResult> + 'static>(
     app: fn(Network, usize, Leases<u32, String>, SharedValue<T>) -> F,
 ) -> (Simulation, SharedValue<T>) {
-    let (mut simulation, shared) = (
-        Simulation::new(0).without_tokio_timers(),
-        Arc::<Mutex<T>>::default(),
-    );
+    let mut simulation = Simulation::new(0).without_tokio_timers();
+    let shared = Arc::<Mutex<T>>::default();
     for (host, name) in HOSTS.into_iter().enumerate() {
         let shared = shared.clone();
         simulation = simulation.service_with(
             name,
             |node| node.with_data_dir("data"),
             move |network| {
-                let (shared, durable) = (
-                    shared.clone(),
-                    CollectionConfig::default().with_storage(Storage::Durable),
-                );
+                let shared = shared.clone();
+                let durable = CollectionConfig::default().with_storage(Storage::Durable);
                 async move {
                     let locks = Leases::builder(&network, "locks")
                         .with_config(durable)

@@ -20,7 +20,8 @@ const BANDWIDTH: u64 = 12_500_000;
 
 fn path(bandwidth: Option<u64>, loss_ppm: u32) -> LinkFaults {
     let mut links = LinkFaults::constant(RTT / 2);
-    (links.bandwidth, links.loss_ppm) = (bandwidth, loss_ppm);
+    links.bandwidth = bandwidth;
+    links.loss_ppm = loss_ppm;
     links
 }
 
@@ -98,7 +99,9 @@ fn run<F: Future<Output = ()> + 'static>(
     flows: &[Rc<Flow>],
     script: impl Fn(Control) -> F + 'static,
 ) {
-    let (produced, consumed, flows) = (flows.to_vec(), flows.to_vec(), flows.to_vec());
+    let produced = flows.to_vec();
+    let consumed = flows.to_vec();
+    let flows = flows.to_vec();
     let script = Rc::new(script);
     simulation
         .with_production_settings()
@@ -117,7 +120,8 @@ fn run<F: Future<Output = ()> + 'static>(
             }
         })
         .script(move |control| {
-            let (flows, script) = (flows.clone(), script.clone());
+            let flows = flows.clone();
+            let script = script.clone();
             async move {
                 control.links(links);
                 let has_started = || flows.iter().all(|flow| flow.received.get() > 0);
@@ -276,7 +280,8 @@ fn the_tuning_of_a_builder_reaches_the_transport() {
 #[test]
 fn congestion_control_limits_a_stream_on_a_lossy_path() {
     let flow = Flow::new("bulk", 10_000, 1);
-    let (simulation, links) = (Simulation::new(1), path(None, 10_000));
+    let simulation = Simulation::new(1);
+    let links = path(None, 10_000);
     run(simulation, links, &[Rc::clone(&flow)], move |control| {
         let flow = flow.clone();
         async move {

@@ -18,7 +18,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 #[test]
 fn changes_are_visible_without_yielding() {
     let simulation = Simulation::new(0).host("a", |network| async move {
-        let (discovery, tag) = (network.discovery(), Tag::from("tag"));
+        let discovery = network.discovery();
+        let tag = Tag::from("tag");
         discovery.add_tags(tag)?;
         assert!(discovery.me().has_tag(&tag));
         let too_many: Vec<Tag> = (0..128).map(|n| Tag::from(n.to_string())).collect();
@@ -71,7 +72,8 @@ fn a_change_on_an_idle_node_is_gossiped_promptly() {
             })
             .host("watcher", |network| async move {
                 sleep(IDLE).await;
-                let (mut catalog, tag) = (network.discovery().catalog_watch(), Tag::from("tag"));
+                let mut catalog = network.discovery().catalog_watch();
+                let tag = Tag::from("tag");
                 let seen = catalog.wait_for(|it| it.peers().any(|peer| peer.has_tag(&tag)));
                 let seen = timeout(Duration::from_millis(500), seen).await;
                 seen.ok_or("the tag was not gossiped")??;

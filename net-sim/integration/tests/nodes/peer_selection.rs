@@ -21,7 +21,8 @@ const LIMIT: Duration = Duration::from_millis(100);
 #[test]
 fn peer_id_alone_is_dialled_only_if_its_address_is_known() {
     let simulation = Simulation::new(1);
-    let (known, unknown) = (simulation.peer_id("known"), PeerId::from_bytes([7; 32]));
+    let known = simulation.peer_id("known");
+    let unknown = PeerId::from_bytes([7; 32]);
     let node = move |network: Network| async move {
         let discovery = network.discovery();
         let mut catalog = discovery.catalog_watch();
@@ -119,7 +120,8 @@ fn a_ticket_predicate_admits_callers_and_the_handler_counts_their_calls() {
         Ok(())
     };
     let client = async |network: Network| {
-        let (discovery, echo) = (network.discovery(), Echo::caller(&network).build());
+        let discovery = network.discovery();
+        let echo = Echo::caller(&network).build();
         discovery.add_ticket(Ticket::new(CLASS, "wrong"))?;
         let rejected = Err(CallError::Rejected(CallRefusal::Rejected));
         assert_eq!(echo.call(1).await, rejected);

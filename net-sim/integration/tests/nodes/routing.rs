@@ -31,10 +31,8 @@ async fn serve(network: Network, name: &'static str, slots: usize, runs: Handler
 }
 
 fn handlers(seed: u64, names: &[&'static str], slots: usize) -> (Simulation, HandlerLog) {
-    let (mut simulation, runs) = (
-        Simulation::new(seed).without_tokio_timers(),
-        HandlerLog::default(),
-    );
+    let mut simulation = Simulation::new(seed).without_tokio_timers();
+    let runs = HandlerLog::default();
     for &name in names {
         let runs = runs.clone();
         simulation = simulation.service(name, move |network| {
@@ -95,7 +93,8 @@ fn all_callers_of_a_node_avoid_a_failing_handler() {
 fn a_dead_handler_delays_calls_only_once() {
     let (simulation, _) = handlers(0, &["a", "b", "c"], 256);
     let simulation = simulation.host("client", async |network| {
-        let (caller, clock) = (caller(&network).idempotent().build(), network.clock());
+        let caller = caller(&network).idempotent().build();
+        let clock = network.clock();
         let call = async |number: u32| {
             sleep(2 * SECOND + SECOND / 4 * number).await;
             let start = clock.now();
@@ -147,13 +146,11 @@ fn unread_replies_do_not_stall_other_calls() {
         std::future::pending().await
     });
     let simulation = simulation.host("gateway", async |network| {
-        let (caller, mut unread) = (
-            network
-                .functions()
-                .caller::<usize, Raw, ()>("download")
-                .build(),
-            Vec::new(),
-        );
+        let caller = network
+            .functions()
+            .caller::<usize, Raw, ()>("download")
+            .build();
+        let mut unread = Vec::new();
         for _ in 0..20 {
             unread.push(caller.stream(32).await?);
             sleep(SECOND / 2).await;

@@ -107,7 +107,8 @@ fn a_stream_arrives_intact_on_a_bad_network_with_a_slow_reader() {
     check(12, |seed| {
         let mut links = LinkFaults::default();
         links.loss_ppm = [0, 20_000, 100_000][seed as usize % 3];
-        (links.duplicate_ppm, links.corrupt_ppm) = (20_000, 20_000);
+        links.duplicate_ppm = 20_000;
+        links.corrupt_ppm = 20_000;
         let sent: Vec<u8> = (0..400_000u32).map(|n| (n % 251) as u8).collect();
         let simulation = with_echo(seed).client("user", move || {
             let sent = sent.clone();
@@ -120,7 +121,8 @@ fn a_stream_arrives_intact_on_a_bad_network_with_a_slow_reader() {
                 };
                 let read = async {
                     sleep(10 * SECOND).await;
-                    let (mut received, mut buffer) = (Vec::new(), [0; 4_000]);
+                    let mut received = Vec::new();
+                    let mut buffer = [0; 4_000];
                     while let count @ 1.. = reader.read(&mut buffer).await? {
                         received.extend_from_slice(&buffer[..count]);
                         sleep(SECOND / 10).await;
@@ -208,7 +210,8 @@ fn datagrams_are_lost_and_duplicated() {
         let simulation = Simulation::new(1).client("receiver", move || {
             let count = counted.clone();
             async move {
-                let (socket, mut buffer) = (UdpSocket::bind("0.0.0.0:53").await?, [0; 8]);
+                let socket = UdpSocket::bind("0.0.0.0:53").await?;
+                let mut buffer = [0; 8];
                 while let Some(datagram) = timeout(SECOND, socket.recv_from(&mut buffer)).await {
                     let (len, from) = datagram?;
                     assert_eq!(&buffer[..len], b"ping");
@@ -231,7 +234,8 @@ fn datagrams_are_lost_and_duplicated() {
         count.get()
     };
     let [mut lossy, mut doubling] = [LinkFaults::default(); 2];
-    (lossy.loss_ppm, doubling.duplicate_ppm) = (500_000, 1_000_000);
+    lossy.loss_ppm = 500_000;
+    doubling.duplicate_ppm = 1_000_000;
     assert_eq!(received(LinkFaults::default()), 200);
     assert!((70..130).contains(&received(lossy)));
     assert_eq!(received(doubling), 400);

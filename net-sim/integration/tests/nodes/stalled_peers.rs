@@ -61,11 +61,13 @@ where
 fn shutdown_does_not_wait_for_dead_neighbour() {
     let has_left = Rc::new(Cell::new(false));
     let has_to_leave = Rc::new(Cell::new(false));
-    let (leaves, left) = (has_to_leave.clone(), has_left.clone());
+    let leaves = has_to_leave.clone();
+    let left = has_left.clone();
     let simulation = Simulation::new(2)
         .service("dies", |_| std::future::pending())
         .service("node", move |network| {
-            let (leaves, left) = (leaves.clone(), left.clone());
+            let leaves = leaves.clone();
+            let left = left.clone();
             async move {
                 while !leaves.get() {
                     sleep(Duration::from_millis(10)).await;
@@ -76,7 +78,8 @@ fn shutdown_does_not_wait_for_dead_neighbour() {
             }
         })
         .script(move |control| {
-            let (has_to_leave, has_left) = (has_to_leave.clone(), has_left.clone());
+            let has_to_leave = has_to_leave.clone();
+            let has_left = has_left.clone();
             async move {
                 control.sleep(Duration::from_secs(3)).await;
                 control.crash("dies");

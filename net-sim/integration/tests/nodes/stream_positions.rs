@@ -58,7 +58,9 @@ async fn consume(network: Network) -> AppResult {
     // so no loss is reported and no message is delivered again.
     for expected in [((200..205).collect(), 1), (Vec::new(), 0)] {
         let mut orders = consumer(Start::After(position))?;
-        let (mut events, mut received, mut lost) = (orders.events(), Vec::new(), 0);
+        let mut events = orders.events();
+        let mut received = Vec::new();
+        let mut lost = 0;
         while let Some(Some(number)) = timeout(SECONDS(5), orders.recv()).await {
             received.push(number);
         }

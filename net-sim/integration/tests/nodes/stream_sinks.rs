@@ -89,7 +89,8 @@ fn sink_without_consumers_yields_to_other_tasks() {
 #[test]
 fn abandoning_the_last_close_stops_producer_in_bounded_time() {
     let closed = Arc::new(AtomicBool::new(false));
-    let (noted, seen) = (closed.clone(), Arc::new(AtomicBool::new(false)));
+    let noted = closed.clone();
+    let seen = Arc::new(AtomicBool::new(false));
     let notified = seen.clone();
     Simulation::new(1)
         .duration(Duration::from_secs(60))

@@ -43,7 +43,8 @@ async fn produce(network: Network, better_after: Option<Duration>) -> AppResult 
 #[test]
 fn switching_to_preferred_producer_loses_no_messages() {
     let simulation = Simulation::new(1).duration(Duration::from_secs(60));
-    let (first, second) = (simulation.peer_id("p1"), simulation.peer_id("p2"));
+    let first = simulation.peer_id("p1");
+    let second = simulation.peer_id("p2");
     simulation
         .service("p1", |network| async move {
             network.discovery().add_tags(Tag::from(FIRST))?;
@@ -84,7 +85,8 @@ fn switching_to_preferred_producer_loses_no_messages() {
                             .entry(meta.producer)
                             .or_insert((meta.sequence, 0));
                         assert_eq!(meta.sequence, *next, "a message is missing");
-                        (*next, *count) = (*next + 1, *count + 1);
+                        *next = *next + 1;
+                        *count = *count + 1;
                         if meta.producer == first && progress.contains_key(&second) {
                             overlap += 1;
                         }

@@ -162,7 +162,8 @@ fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
             std::future::pending().await
         })
         .host("gateway", |network| async move {
-            let (_stuck, mut fast) = (topic(&network, "slow")?, topic(&network, "fast")?);
+            let _stuck = topic(&network, "slow")?;
+            let mut fast = topic(&network, "fast")?;
             assert_eq!(next_number(&mut fast).await, 0);
             Ok(())
         })
@@ -188,7 +189,8 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
                 false => flood(network.streams().producer()),
             })
             .host("gateway", move |network| async move {
-                let (mut stuck, mut fast) = (slow_consumer(&network)?, topic(&network, "fast")?);
+                let mut stuck = slow_consumer(&network)?;
+                let mut fast = topic(&network, "fast")?;
                 let mut events = stuck.events();
                 let pause = receive_all(&network, &mut fast).await;
                 assert!(pause >= SECOND && pause < 2 * SECOND, "{pause:?}");
@@ -223,7 +225,8 @@ fn a_slow_consumer_that_shares_a_subscription_misses_nothing_if_lagging_is_allow
                 flood((network.streams().producer()).disconnect_lagging(false))
             })
             .host("gateway", move |network| async move {
-                let (mut slow, mut fast) = (slow_consumer(&network)?, topic(&network, "fast")?);
+                let mut slow = slow_consumer(&network)?;
+                let mut fast = topic(&network, "fast")?;
                 let slowly = async {
                     sleep(first_pause).await;
                     for number in 0..400 {

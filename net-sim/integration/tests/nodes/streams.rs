@@ -101,7 +101,8 @@ async fn consume(network: Network, producers: Vec<PeerId>) -> AppResult {
 fn simulation(seed: u64) -> Simulation {
     let base = Simulation::new(seed);
     let producers: Vec<PeerId> = ["p1", "p2"].map(|name| base.peer_id(name)).into();
-    let (first, second) = (producers.clone(), producers);
+    let first = producers.clone();
+    let second = producers;
     base.service("p1", produce)
         .service("p2", produce)
         .host("c1", move |network| consume(network, first.clone()))

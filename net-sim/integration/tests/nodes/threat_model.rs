@@ -174,14 +174,10 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
         .online_writer()
         .await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
-    let (orders, news) = (
-        Orders::producer(&network).build()?,
-        News::producer(&network).build()?,
-    );
-    let (mut reports, audit) = (
-        Reports::consumer(&network).build()?,
-        Audit::caller(&network).build(),
-    );
+    let orders = Orders::producer(&network).build()?;
+    let news = News::producer(&network).build()?;
+    let mut reports = Reports::consumer(&network).build()?;
+    let audit = Audit::caller(&network).build();
     let second = Duration::from_secs(1);
     loop {
         timeout(second, orders.send(0)).await.transpose()?;
@@ -352,7 +348,8 @@ async fn perform(
 /// Returns whether `party` can perform each of `operations`, and the protocols of a node.
 fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String, Access>) {
     let closed = |builder: NetworkBuilder| builder.with_network_secret(SECRET);
-    let (shared, operations) = (ObservationsHandle::default(), operations.to_vec());
+    let shared = ObservationsHandle::default();
+    let operations = operations.to_vec();
     let simulation = Simulation::new(1)
         .without_tokio_timers()
         .duration(Duration::from_secs(1_800));
@@ -362,7 +359,8 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         "another"
     });
     let nodes = ["server", "replica"].map(|name| simulation.peer_id(name));
-    let (of_server, of_party) = (shared.clone(), shared.clone());
+    let of_server = shared.clone();
+    let of_party = shared.clone();
     let with_operator = move |builder| closed(builder).with_relaying().with_operators([operator]);
     let with_secret = move |builder| {
         if party.has_secret {
@@ -372,7 +370,8 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
         }
     };
     let act = move |network: Network| {
-        let (shared, operations) = (of_party.clone(), operations.clone());
+        let shared = of_party.clone();
+        let operations = operations.clone();
         async move {
             if let Some(lifetime) = party.ticket_lifetime {
                 add_ticket(&network, lifetime)?;
@@ -420,9 +419,11 @@ fn permissions_of_each_party_match_threat_model() {
         .take_while(|it| it.starts_with('|'))
         .map(cells)
         .collect();
-    let (header, rows) = (&table[0], &table[2..]);
+    let header = &table[0];
+    let rows = &table[2..];
     let operations: Vec<&str> = rows.iter().map(|row| row[0]).collect();
-    let (mut wrong, mut protocols) = (Vec::new(), BTreeMap::new());
+    let mut wrong = Vec::new();
+    let mut protocols = BTreeMap::new();
     for (column, name) in header.iter().enumerate().skip(2) {
         let results;
         (results, protocols) = run(Party::named(name), &operations);

@@ -165,7 +165,8 @@ fn a_call_uses_a_ticket_that_was_just_added() {
             .service("handler", |network| serve::<ForCallers>(network, 0))
             .host("caller", |network| async move {
                 let caller = ForCallers::caller(&network).with_timeout(secs(4)).build();
-                let (discovery, clock) = (network.discovery(), network.clock());
+                let discovery = network.discovery();
+                let clock = network.clock();
                 let rejected = Err(CallError::Rejected(CallRefusal::Rejected));
                 caller.available().await?;
                 assert_eq!(caller.call(0).await, rejected);
@@ -240,7 +241,8 @@ fn expiry_cancels_a_call_with_several_replies_on_both_sides() {
             Simulation::new(seed)
                 .host("handler", move |network| async move {
                     add_ticket(&network, expiries.0)?;
-                    let (clock, calls) = (network.clock(), Arc::new(()));
+                    let clock = network.clock();
+                    let calls = Arc::new(());
                     let running = Arc::downgrade(&calls);
                     let _handler = Guarded::handler(&network).serve_many(move |_, _| {
                         stream::unfold((clock.clone(), calls.clone()), |state| async move {
@@ -289,7 +291,8 @@ fn expiry_fails_a_single_call_even_if_the_function_runs_to_the_end() {
                         Guarded::handler(&network)
                             .run_to_completion()
                             .serve(move |_, _| {
-                                let (clock, finished) = (clock.clone(), finished.clone());
+                                let clock = clock.clone();
+                                let finished = finished.clone();
                                 async move {
                                     clock.sleep(secs(25)).await;
                                     finished.send_modify(|count| *count += 1);

@@ -46,8 +46,10 @@ fn ticket_until(holder: PeerId, expires: WallTime) -> Ticket {
 
 /// Renews tickets from an issuer whose clock does not jump.
 async fn renew_by_true_time(network: &Network) -> AppResult {
-    let (clock, local) = (network.clock(), network.local().id());
-    let (started, wall) = (clock.now(), clock.wall());
+    let clock = network.clock();
+    let local = network.local().id();
+    let started = clock.now();
+    let wall = clock.wall();
     let fetch = move || {
         let expires = wall + clock.now().since(started) + LIFETIME;
         ready(Ok::<_, String>(ticket_until(local, expires)))
@@ -76,10 +78,12 @@ fn a_fetch_that_hangs_times_out_is_logged_and_is_retried() {
             let never = pending::<Result<Ticket, String>>;
             let first = network.discovery().renew_ticket(never).await;
             assert_eq!(first.unwrap_err().kind(), ErrorKind::TimedOut);
-            let (node, mut requests) = (network.clone(), 0);
+            let node = network.clone();
+            let mut requests = 0;
             let fetch = move || {
                 requests += 1;
-                let (ticket, hangs) = (pass(&node, node.local().id(), LIFETIME), requests == 2);
+                let ticket = pass(&node, node.local().id(), LIFETIME);
+                let hangs = requests == 2;
                 async move {
                     if hangs {
                         pending::<()>().await;
@@ -140,7 +144,8 @@ fn renewal_survives_a_jump_of_the_local_clock_in_either_direction() {
 fn the_old_ticket_stays_in_use_while_its_successors_are_rejected() {
     check(3, |seed| {
         with_producer(seed).host("consumer", |network| async move {
-            let (node, mut requests) = (network.clone(), 0_u8);
+            let node = network.clone();
+            let mut requests = 0_u8;
             let fetch = move || {
                 requests += 1;
                 // The invalid tickets are so large that the node cannot hold two of them in
@@ -164,7 +169,8 @@ fn renewal_discards_expired_tickets_and_removal_includes_predecessors() {
     let holder = simulation.peer_id("holder");
     let simulation = simulation
         .service("holder", |network| async move {
-            let (node, (issued, newest)) = (network.clone(), smalti_core::watch::channel(None));
+            let node = network.clone();
+            let (issued, newest) = smalti_core::watch::channel(None);
             let fetch = move || {
                 let ticket = pass(&node, node.local().id(), secs(30));
                 issued.send_replace(Some(ticket.clone()));

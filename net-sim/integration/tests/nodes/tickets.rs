@@ -104,7 +104,8 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
             .service("producer", produce)
             .host("consumer", |network| async move {
                 let lifetime = Duration::from_secs(20);
-                let (node, local) = (network.clone(), network.local().id());
+                let node = network.clone();
+                let local = network.local().id();
                 let renewed = network.discovery().renew_ticket(move || {
                     let ticket = pass(&node, local, lifetime);
                     async move { Ok::<_, String>(ticket) }
@@ -201,7 +202,8 @@ fn collection_admits_only_ticket_holders_under_clock_skew() {
         let late = simulation.peer_id("late");
         for name in ["a", "b", "c"] {
             simulation = simulation.host(name, move |network| async move {
-                let (node, local) = (network.clone(), network.local().id());
+                let node = network.clone();
+                let local = network.local().id();
                 let renewed = network.discovery().renew_ticket(move || {
                     let ticket = pass(&node, local, Duration::from_secs(30));
                     async move { Ok::<_, String>(ticket) }

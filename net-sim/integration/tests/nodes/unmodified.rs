@@ -23,7 +23,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Serves a list of sessions in the order of a hash map.
 async fn serve() -> AppResult {
-    let (sessions, started) = (Arc::new(Mutex::new(HashMap::new())), Instant::now());
+    let sessions = Arc::new(Mutex::new(HashMap::new()));
+    let started = Instant::now();
     let login = async move || {
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..50))).await;
         let mut sessions = sessions.lock().unwrap();
@@ -45,8 +46,8 @@ fn responses() -> BTreeMap<u64, String> {
             async move {
                 sleep(SECOND / 10).await;
                 for _ in 0..5 {
-                    let (mut stream, mut text) =
-                        (TcpStream::connect("web:80").await?, String::new());
+                    let mut stream = TcpStream::connect("web:80").await?;
+                    let mut text = String::new();
                     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
                     stream.read_to_string(&mut text).await?;
                     responses.lock().unwrap().insert(seed, text);
@@ -82,7 +83,8 @@ fn the_clocks_drift_with_their_host_and_only_the_wall_clock_jumps() {
         let mut simulation = Simulation::new(1).client("a", || async {
             assert_eq!(Instant::now(), tokio::time::Instant::now().into_std());
             sleep(SECOND).await;
-            let (monotonic, wall) = (Instant::now(), SystemTime::now());
+            let monotonic = Instant::now();
+            let wall = SystemTime::now();
             // A spawned task has the same clocks.
             tokio::spawn(sleep(10 * SECOND)).await?;
             let elapsed = tokio::spawn(async move { (monotonic.elapsed(), wall.elapsed()) });

@@ -28,8 +28,10 @@ fn run_alone<F: Future<Output = AppResult> + 'static>(node: fn(Network) -> F) {
 #[test]
 fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
     run_alone(|network| async move {
-        let (discovery, streams) = (network.discovery(), network.streams());
-        let (producer, consumer) = (streams.produce::<u64>(), streams.consume::<u32>());
+        let discovery = network.discovery();
+        let streams = network.streams();
+        let producer = streams.produce::<u64>();
+        let consumer = streams.consume::<u32>();
         let group = network.groups().with_key(GroupKey::from_bytes(KEY));
         let group = group.join().await?;
         let map = Map::<u64, u64>::builder(&network, "map")

@@ -98,7 +98,8 @@ impl Orchestrator {
     /// Returns the host names of the current replicas, including those that are down.
     #[must_use]
     pub fn replicas(&self) -> Vec<String> {
-        let (current, state) = (self.current(), self.control.0.lock());
+        let current = self.current();
+        let state = self.control.0.lock();
         let name = |node| state.host(node).name.to_string();
         current.into_iter().map(name).collect()
     }
@@ -477,7 +478,8 @@ impl Orchestrator {
         let nodes = self.control.nodes(names);
         for &node in &nodes {
             let state = self.control.0.lock();
-            let (host, name) = (state.host(node), &self.settings.name);
+            let host = state.host(node);
+            let name = &self.settings.name;
             let is_own = |it: &super::ReplicaState| it.settings.name == *name;
             assert!(
                 host.replica.as_ref().is_some_and(is_own),

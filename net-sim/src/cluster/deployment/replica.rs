@@ -157,7 +157,8 @@ pub(super) async fn run(
     let run = CurrentRun::get().expect("hosts run within a run");
     let (replica, delay) = {
         let mut state = run.lock();
-        let (name, boot) = (state.host(node).name.clone(), state.host(node).boot);
+        let name = state.host(node).name.clone();
+        let boot = state.host(node).boot;
         let rng = &mut state.streams.stream(&format!("start {boot} of {name}"));
         let delay = between(rng, Duration::ZERO, deployment.settings.start_delay);
         let replica = state.replica_mut(node);

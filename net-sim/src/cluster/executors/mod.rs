@@ -106,7 +106,8 @@ impl Executors {
             let runtime = executor.runtime().cloned();
             let _context = runtime.as_ref().map(Handle::enter);
             let state = self.run.lock();
-            let (clock, has_exited) = (state.host(node).clock, state.host(node).has_exited);
+            let clock = state.host(node).clock;
+            let has_exited = state.host(node).has_exited;
             // The tasks may have run until the end of the step in which the run has failed.
             let now = if state.is_over {
                 state.now + state.step

@@ -89,7 +89,8 @@ impl OnDemandExecutor {
         // Advance tokio's clock, because applications may read it.
         let passed = now.since(std::mem::replace(&mut self.now, now));
         advance_clock(self.runtime.handle(), passed);
-        let (_cached_time, _timers) = (CachedTime::enter(now), self.timers.enter());
+        let _cached_time = CachedTime::enter(now);
+        let _timers = self.timers.enter();
         self.runtime.block_on(poll_fn(|_| {
             if self.idle.take() {
                 return Poll::Ready(());

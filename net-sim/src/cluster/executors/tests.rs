@@ -29,7 +29,8 @@ fn both(build: impl Fn() -> Simulation) -> [Simulation; 2] {
 fn timers_have_millisecond_resolution_and_all_clocks_agree() {
     let build = || {
         Simulation::new(1).host_on_runtime("a", |runtime| async move {
-            let (begun, mut passed) = (tokio::time::Instant::now(), Duration::ZERO);
+            let begun = tokio::time::Instant::now();
+            let mut passed = Duration::ZERO;
             for (micros, takes) in [(1, 1), (1_000, 1), (2_001, 3), (0, 0), (60_000_000, 60_000)] {
                 sleep(Duration::from_micros(micros)).await;
                 passed += millis(takes);
@@ -177,7 +178,8 @@ fn a_pause_stops_spawned_tasks_and_their_clocks_jump_on_resume() {
         let noted = ticks.clone();
         Simulation::new(1)
             .host_on_runtime("a", move |runtime| {
-                let (noted, begun) = (noted.clone(), tokio::time::Instant::now());
+                let noted = noted.clone();
+                let begun = tokio::time::Instant::now();
                 tokio::spawn(async move {
                     loop {
                         sleep(millis(300)).await;
@@ -234,7 +236,8 @@ fn turns(cost: Duration, configure: fn(Simulation) -> Simulation) -> Vec<u64> {
         let noted = noted.clone();
         async move {
             let ends = [(); 10].map(|()| {
-                let (clock, (ran, has_run)) = (runtime.clone(), oneshot::channel());
+                let clock = runtime.clone();
+                let (ran, has_run) = oneshot::channel();
                 let task = async move {
                     sleep(millis(100)).await;
                     ran.send(clock.now().as_nanos() / 1_000_000).unwrap();

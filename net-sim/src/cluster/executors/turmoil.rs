@@ -87,7 +87,8 @@ impl Executor for TurmoilExecutor {
         // and the panic hook already fails the run in that case.
         let _ = host.sim.step();
         run.lock().stepped_at = None;
-        (host.now, host.clock) = (now + tick, host.clock + tick);
+        host.now = now + tick;
+        host.clock = host.clock + tick;
     }
 
     fn runtime(&self) -> Option<&Handle> {

@@ -61,7 +61,8 @@ struct Segment {
 
 impl Segment {
     fn schedule_retransmission(&mut self, now: SimTime) {
-        (self.due, self.arrival) = (now + self.timeout, None);
+        self.due = now + self.timeout;
+        self.arrival = None;
         self.timeout = RETRANSMIT_MAX.min(self.timeout * 2);
     }
 }
@@ -198,7 +199,10 @@ impl Fabric {
                 break;
             }
             match transmit(state, sender, &segment.packet).next() {
-                Some((at, arrival)) => (segment.due, segment.arrival) = (at, Some(arrival)),
+                Some((at, arrival)) => {
+                    segment.due = at;
+                    segment.arrival = Some(arrival);
+                }
                 None => segment.schedule_retransmission(now),
             }
         }
@@ -228,7 +232,8 @@ impl Fabric {
         }
         let (peer, local) = addresses(&packet);
         let describe = || format!("from {peer} to port {}", local.port());
-        let (kind, digest) = (EventKind::PacketReceived, trace_digest(&packet));
+        let kind = EventKind::PacketReceived;
+        let digest = trace_digest(&packet);
         let now = state.now;
         state.trace.record(now, target, kind, digest, describe);
         if let Transport::Tcp(segment) = &packet.payload {
@@ -282,7 +287,8 @@ fn transmit(
     let route = route.filter(|route| route.copies.corrupt.is_none());
     let copies = route.map(|route| {
         let mut packet = packet.clone();
-        (packet.src, packet.dst) = (route.from.ip(), first_address_of(route.target));
+        packet.src = route.from.ip();
+        packet.dst = first_address_of(route.target);
         let ports = (route.from.port(), route.port);
         match &mut packet.payload {
             Transport::Tcp(tcp) => (tcp.src_port, tcp.dst_port) = ports,

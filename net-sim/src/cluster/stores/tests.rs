@@ -88,14 +88,16 @@ impl Store {
 fn crashes_while_it_writes(seed: u64, unexpected: Arc<Mutex<BTreeSet<u64>>>) -> Simulation {
     Simulation::new(seed)
         .host_on_runtime("a", {
-            let (boots, acknowledged) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+            let boots = Arc::new(AtomicU64::new(0));
+            let acknowledged = Arc::new(AtomicU64::new(0));
             move |runtime| {
-                let (boots, acknowledged) = (boots.clone(), acknowledged.clone());
+                let boots = boots.clone();
+                let acknowledged = acknowledged.clone();
                 let unexpected = unexpected.clone();
                 async move {
                     let mut store = Store::open(&runtime).await?;
-                    let (found, before) =
-                        (store.last().await, acknowledged.load(Ordering::Relaxed));
+                    let found = store.last().await;
+                    let before = acknowledged.load(Ordering::Relaxed);
                     assert!(
                         found >= before,
                         "recovered {found}, but {before} was acknowledged as durable"

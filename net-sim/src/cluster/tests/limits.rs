@@ -19,7 +19,8 @@ async fn accept_without_reading(runtime: Arc<dyn Backend>) -> AppResult {
     runtime.spawn(
         "hoard",
         Box::pin(async move {
-            let (_endpoint, mut streams) = (endpoint, Vec::new());
+            let _endpoint = endpoint;
+            let mut streams = Vec::new();
             while let Ok(stream) = connection.accept().await {
                 streams.push(stream);
             }
@@ -129,7 +130,8 @@ fn a_stream_with_a_grown_window_arrives_in_order_and_ends() {
     const LEN: usize = 12 << 20;
     let data = Bytes::from((0..=250).collect::<Vec<u8>>().repeat(LEN / 251));
     run_over_each(|| {
-        let (sent, expected) = (data.clone(), data.clone());
+        let sent = data.clone();
+        let expected = data.clone();
         let simulation = Simulation::new(1).host_on_runtime("server", move |runtime| {
             let expected = expected.clone();
             async move {
@@ -168,7 +170,8 @@ fn a_stream_with_a_grown_window_arrives_in_order_and_ends() {
             control
                 .wait_until(|| control.bytes_sent("client") > LEN as u64 / 2)
                 .await;
-            (links.loss_ppm, links.duplicate_ppm) = (10_000, 10_000);
+            links.loss_ppm = 10_000;
+            links.duplicate_ppm = 10_000;
             control.links(links);
         })
     });

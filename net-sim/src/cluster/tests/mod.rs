@@ -96,7 +96,8 @@ async fn request(
 ) -> Result<usize, Box<dyn std::error::Error + Send + Sync>> {
     let (mut send, mut recv) = connection.open().await?;
     let mut chunks = [Bytes::from(vec![7; len])];
-    let (mut got, mut back) = (0, Vec::new());
+    let mut got = 0;
+    let mut back = Vec::new();
     while !chunks[0].is_empty() {
         poll_fn(|cx| send.poll_write(cx, &mut chunks)).await?;
     }
@@ -162,7 +163,8 @@ fn echo_requests_are_answered() {
 #[test]
 #[ignore = "slow; runs in the long tier"]
 fn traces_are_equal_only_for_equal_seeds() {
-    let (first, second) = (swarm(5).run().unwrap(), swarm(5).run().unwrap());
+    let first = swarm(5).run().unwrap();
+    let second = swarm(5).run().unwrap();
     assert_eq!(first.trace.first_divergence(&second.trace), None);
     assert_eq!(first.faults, second.faults);
     assert_ne!(first.trace_hash, swarm(6).run().unwrap().trace_hash);
@@ -236,7 +238,8 @@ fn both_ends_see_each_other_and_a_close_carries_its_code() {
     let exported = Arc::new(Mutex::new(Vec::new()));
     let noted = exported.clone();
     run_over_each(move || {
-        let (ours, theirs) = (noted.clone(), noted.clone());
+        let ours = noted.clone();
+        let theirs = noted.clone();
         Simulation::new(1)
             .host_on_runtime("a", move |runtime| {
                 let exported = ours.clone();
@@ -272,7 +275,8 @@ fn both_ends_see_each_other_and_a_close_carries_its_code() {
                     {
                         sleep(&*runtime, Duration::from_millis(50)).await;
                     }
-                    let (code, reason) = (CloseCode::TOO_MANY, "enough".into());
+                    let code = CloseCode::TOO_MANY;
+                    let reason = "enough".into();
                     let error = ConnectionError::ClosedByPeer { code, reason };
                     assert_eq!(connection.closed().await, error);
                     assert_eq!(connection.open().await.err(), Some(error));
@@ -293,7 +297,8 @@ fn dials_fail_with_the_documented_errors() {
             .host_on_runtime("a", |runtime| serve(&runtime, 0))
             .host_on_runtime("b", |runtime| async move {
                 let endpoint = bind(&*runtime, 1).await;
-                let (peer, wrong) = (key(0).peer_id(), key(9).peer_id());
+                let peer = key(0).peer_id();
+                let wrong = key(9).peer_id();
                 let dial =
                     |peer, addresses, protocol| endpoint.dial(Some(peer), addresses, protocol);
                 let other = Alpn::new("/test/other/1");
@@ -353,10 +358,12 @@ fn crashed_host_sends_nothing_and_its_next_boot_resets_connections() {
     let drops = Arc::new(AtomicU64::new(0));
     let noted = drops.clone();
     run_over_each(move || {
-        let (drop_count, boots) = (noted.clone(), Arc::new(AtomicU64::new(0)));
+        let drop_count = noted.clone();
+        let boots = Arc::new(AtomicU64::new(0));
         Simulation::new(3)
             .host_on_runtime("a", move |runtime| {
-                let (drop_count, boots) = (drop_count.clone(), boots.clone());
+                let drop_count = drop_count.clone();
+                let boots = boots.clone();
                 async move {
                     let endpoint = bind(&*runtime, 0).await;
                     if boots.fetch_add(1, Ordering::SeqCst) > 0 {

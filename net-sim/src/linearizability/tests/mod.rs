@@ -40,7 +40,8 @@ fn registers(lines: &[&str]) -> Registers {
             }
             (_, values) => {
                 let (expected, new) = values.split_once('>').expect("two values");
-                let (expected, new) = (expected.parse().unwrap(), new.parse().unwrap());
+                let expected = expected.parse().unwrap();
+                let new = new.parse().unwrap();
                 (
                     RegisterOp::CompareAndSwap(expected, new),
                     RegisterOutput::Swapped(swapped),
@@ -88,14 +89,16 @@ fn assert_conflict(lines: &[&str], conflict: &[usize]) {
     };
     assert!(example.is_minimal);
     let found = example.conflict.iter().map(|entry| {
-        let (client, called) = (entry.operation.client().0, entry.operation.called());
+        let client = entry.operation.client().0;
+        let called = entry.operation.called();
         (client, called.as_nanos(), entry.operation.op().clone())
     });
     let mut found: Vec<_> = found.collect();
     let expected = conflict.iter().map(|&line| {
         let history = registers(&lines[line..=line]);
         let operation = history.operations().next().unwrap().clone();
-        let (client, called) = (operation.client().0, operation.called());
+        let client = operation.client().0;
+        let called = operation.called();
         (client, called.as_nanos(), operation.op().clone())
     });
     let mut expected: Vec<_> = expected.collect();
@@ -165,7 +168,8 @@ fn stale_read_is_found_in_long_history() {
     lines.push("1 w7 800..900".to_owned());
     lines.push("4 r5 801..802".to_owned());
     let lines: Vec<_> = lines.iter().map(String::as_str).collect();
-    let (write, read) = (0, lines.len() - 1);
+    let write = 0;
+    let read = lines.len() - 1;
     // Any of the many reads proves that 5 was overwritten. The checker may report any one.
     let CheckResult::NotLinearizable(example) = check(&lines) else {
         panic!("the read is stale");

@@ -57,7 +57,8 @@ fn history<M: Model>(
     let mut state = model.initial(&model.key(&samples[0].op));
     let mut outputs = vec![None; samples.len()];
     for sample in by_effect {
-        let (op, forged_output) = (&samples[sample].op, &samples[sample].forged_output);
+        let op = &samples[sample].op;
+        let forged_output = &samples[sample].forged_output;
         // Half of the operations with an unknown outcome never take effect.
         if samples[sample].is_unknown && samples[sample].length % 2 == 0 {
             continue;
@@ -79,7 +80,8 @@ fn history<M: Model>(
     let mut history = History::new();
     let mut ids = vec![None; samples.len()];
     for (time, position, is_return) in events {
-        let (sample, time) = (&samples[position], SimTime::from_nanos(time));
+        let sample = &samples[position];
+        let time = SimTime::from_nanos(time);
         if is_return {
             let output = outputs[position].take().expect("it took effect");
             history.returned(ids[position].expect("it was called"), output, time);

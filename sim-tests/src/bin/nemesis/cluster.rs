@@ -299,7 +299,8 @@ impl<'a> ProcessCluster<'a> {
             unready.map(|(it, _)| *it).collect()
         };
         if !self.wait_until(RESUME_TIMEOUT, |it| unready(it).is_empty())? {
-            let (unready, limit) = (unready(self), RESUME_TIMEOUT.as_secs());
+            let unready = unready(self);
+            let limit = RESUME_TIMEOUT.as_secs();
             self.fail(format!("nodes {unready:?} were not ready within {limit} s"));
         }
         Ok(())
@@ -522,7 +523,8 @@ impl<'a> ProcessCluster<'a> {
                 continue;
             }
             self.reads += 1;
-            let (read, client) = (self.reads, node.client);
+            let read = self.reads;
+            let client = node.client;
             node.reading = Some(read);
             self.record(client, Event::BeginsRead(read));
             if let Some(node) = self.nodes.get_mut(&number) {
@@ -572,7 +574,10 @@ impl<'a> ProcessCluster<'a> {
                 }
                 Event::Settled => node.has_settled = true,
                 Event::Ready => node.is_ready = true,
-                Event::Read(number, _) => (node.reading, node.has_read) = (None, Some(*number)),
+                Event::Read(number, _) => {
+                    node.reading = None;
+                    node.has_read = Some(*number);
+                }
                 Event::Unread(..) => node.reading = None,
                 _ => {}
             }

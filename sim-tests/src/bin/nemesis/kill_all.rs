@@ -63,7 +63,8 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
     group.when().online().await?;
     let is_stopped = Cell::new(false);
     let write = async {
-        let (mut in_flight, mut value) = (FuturesUnordered::new(), first);
+        let mut in_flight = FuturesUnordered::new();
+        let mut value = first;
         loop {
             while in_flight.len() < IN_FLIGHT && !is_stopped.get() {
                 emit(&Event::Write(value));

@@ -77,7 +77,8 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
         if options.workload == Workload::Soak {
             builder = builder.with_prometheus_addr(soak::client::METRICS);
         }
-        let (first, mut requests) = (options.first, read_requests());
+        let first = options.first;
+        let mut requests = read_requests();
         if options.workload == Workload::Stores {
             // This is the request `START`.
             requests.recv().await;

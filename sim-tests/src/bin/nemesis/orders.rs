@@ -93,7 +93,8 @@ pub(crate) fn drain(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
             Event::Acknowledged(value) => Some(value),
             _ => None,
         });
-    let (mut missing, mut seen) = (BTreeSet::from_iter(acknowledged), 0);
+    let mut missing = BTreeSet::from_iter(acknowledged);
+    let mut seen = 0;
     cluster.require(DRAIN_TIMEOUT, "all orders are processed", |cluster| {
         for order in processed(&cluster.history[seen..]) {
             missing.remove(&order.value);
@@ -117,7 +118,8 @@ fn processed(history: &[Entry]) -> Vec<ProcessedOrder> {
 /// Returns the longest time without a processed order, and the longest time from the
 /// acknowledgement of an append until its order was processed.
 fn longest_waits(history: &[Entry]) -> (Duration, Duration) {
-    let (mut appended, mut delay) = (BTreeMap::new(), Duration::ZERO);
+    let mut appended = BTreeMap::new();
+    let mut delay = Duration::ZERO;
     for entry in history {
         match entry.event {
             Event::Acknowledged(value) => drop(appended.insert(value, entry.at)),
@@ -155,7 +157,8 @@ pub(crate) async fn client(network: &Network, first: u64, mut requests: Requests
         .with_config(config)
         .online_writer()
         .await?;
-    let (is_stopped, has_outage) = (Cell::new(false), Cell::new(false));
+    let is_stopped = Cell::new(false);
+    let has_outage = Cell::new(false);
     let produce = async {
         for value in (first..).take_while(|_| !is_stopped.get()) {
             emit(&Event::Write(value));

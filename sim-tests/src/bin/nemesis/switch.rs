@@ -29,7 +29,8 @@ impl Switch {
         ip(&format!("-n {bridge} link set bridge up"))?;
         for host in 1..=hosts {
             let namespace = switch.add(host).map_err(Failure::NoNamespaces)?;
-            let (mac, address) = (mac(host), Self::address(host));
+            let mac = mac(host);
+            let address = Self::address(host);
             for command in [
                 format!("-n {namespace} link set lo up"),
                 format!(
@@ -77,7 +78,8 @@ impl Switch {
         for from in 1..=self.hosts {
             for to in (1..=self.hosts).filter(|to| *to != from) {
                 let mac = mac(if passes(from, to) { to } else { 0 });
-                let (namespace, address) = (namespace(from), Self::address(to));
+                let namespace = namespace(from);
+                let address = Self::address(to);
                 ip(&format!(
                     "-n {namespace} neighbour replace {address} lladdr {mac} nud permanent dev {INTERFACE}"
                 ))?;

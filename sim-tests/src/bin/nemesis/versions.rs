@@ -31,7 +31,8 @@ pub(crate) fn run(cluster: &mut ProcessCluster<'_>) -> Result<CheckReport, Failu
     // Make every node a voter. The schedule expects any node with the old version to block a new
     // command, and only voters can do that.
     cluster.size = cluster.size.min(ConsensusConfig::default().max_voters);
-    let (size, mut monitor) = (cluster.size, Monitor::default());
+    let size = cluster.size;
+    let mut monitor = Monitor::default();
     for number in 1..=size {
         cluster.start_workload(number, Workload::OldVersion)?;
     }
@@ -111,7 +112,8 @@ impl Monitor {
 
     fn settle(&mut self, cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
         self.update(cluster);
-        let (size, mark) = (cluster.size, self.reports.mark());
+        let size = cluster.size;
+        let mark = self.reports.mark();
         let goal =
             "all nodes write, receive each other's messages and have all acknowledged writes";
         self.require(cluster, goal, |reports| reports.is_settled(size, &mark))

@@ -78,7 +78,8 @@ impl<P> Links<P> {
         // A notice is discarded if its sender crashed before the time `leaves`. This reset comes
         // from a running node, so set `leaves` to zero to prevent an earlier crash from discarding
         // it.
-        let (at, leaves) = (context.now() + round_trip, SimTime::ZERO);
+        let at = context.now() + round_trip;
+        let leaves = SimTime::ZERO;
         let close_notice = LinkEvent::Gone {
             link: id,
             end,

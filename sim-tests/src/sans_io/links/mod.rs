@@ -319,7 +319,8 @@ impl<P> Links<P> {
         let dialer = link.ends[DIALER as usize].state;
         let from = link.ends[other(end) as usize].node;
         let receiver = &mut link.ends[end as usize];
-        let (node, state) = (receiver.node, receiver.state);
+        let node = receiver.node;
+        let state = receiver.state;
         if matches!(item, LinkItem::Dial)
             && dialer == LinkEndState::Waiting
             && (!context.is_up(node) || context.is_paused(node))
@@ -410,7 +411,9 @@ impl<P> Links<P> {
         let now = context.now();
         let sent = context.faults.reliable(now, from, receiver.node, len);
         receiver.last_arrival = receiver.last_arrival.max(sent.arrives);
-        let (at, batch, leaves) = (receiver.last_arrival, receiver.batch, sent.leaves);
+        let at = receiver.last_arrival;
+        let batch = receiver.batch;
+        let leaves = sent.leaves;
         let arrival = LinkEvent::Arrival {
             link: id,
             end,
@@ -448,10 +451,8 @@ impl<P> Links<P> {
         let Some(link) = self.link_mut(id) else {
             return LinkEndState::Gone;
         };
-        let (from, to) = (
-            link.ends[end as usize].node,
-            link.ends[other(end) as usize].node,
-        );
+        let from = link.ends[end as usize].node;
+        let to = link.ends[other(end) as usize].node;
         let refuses = end == ACCEPTOR && link.ends[DIALER as usize].state == LinkEndState::Waiting;
         if refuses {
             // Discard the pending accept, so that the dialer sees only the refusal.
@@ -485,7 +486,8 @@ impl<P> Links<P> {
         let link = self.link_mut(id)?;
         let from = link.ends[other(end) as usize].node;
         let receiver = &link.ends[end as usize];
-        let (node, state) = (receiver.node, receiver.state);
+        let node = receiver.node;
+        let state = receiver.state;
         if !state.is_closed() {
             self.close_end(id, end, closed_state);
         }

@@ -54,7 +54,8 @@ impl BackupWorkload {
     async fn write(&self, replica: &Replica, original: &Writer<Archive>) -> Failure {
         let run = &self.run;
         while phase() < Phase::Check {
-            let (id, epoch) = (run.unique(), run.epoch());
+            let id = run.unique();
+            let epoch = run.epoch();
             match original.insert(id, Payload(id)).await {
                 Ok(write) => {
                     let confirmation =
@@ -82,11 +83,13 @@ impl BackupWorkload {
         let backup = Backup::open(&bytes[..]).await.expect("it was verified");
         let restored = network.admin().restore(copy.group_id(), backup).await;
         let restored = restored.inspect_err(|error| tracing::info!(%error, "failed to restore"));
-        let (restored, view) = (restored.ok()?, copy.strong().await.ok()?);
+        let restored = restored.ok()?;
+        let view = copy.strong().await.ok()?;
         if view.version() != Some(restored) {
             return None;
         }
-        let (generation, ids) = (info.version().generation, view.iter().map(|(id, _)| *id));
+        let generation = info.version().generation;
+        let ids = view.iter().map(|(id, _)| *id);
         let missing = self.writes.missing(&self.run, &read, Some(generation), ids);
         assert!(missing.is_empty(), "a backup lacks the writes {missing:?}");
         Some(())

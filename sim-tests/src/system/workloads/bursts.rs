@@ -106,7 +106,8 @@ impl BurstWorkload {
         pause: Duration,
     ) -> (u64, Duration) {
         let missed = |it: &Consumer<Raw>| it.stats().iter().map(|it| it.lagged).sum::<u64>();
-        let (mut received, mut started_at) = (0, None);
+        let mut received = 0;
+        let mut started_at = None;
         while received + missed(&consumer) < self.count() {
             if smalti_sim::timeout(SECOND, consumer.recv()).await.is_some() {
                 started_at.get_or_insert(self.run.elapsed());

@@ -55,7 +55,9 @@ impl CellWorkload {
 
     /// Replaces the value of the cell. No value may be replaced twice.
     async fn swap(&self, replica: &Replica, cell: &Writer<Cell<u64>>) {
-        let (run, id, epoch) = (&self.run, self.run.unique(), self.run.epoch());
+        let run = &self.run;
+        let id = self.run.unique();
+        let epoch = self.run.epoch();
         let result = match run.roll(2) {
             0 => cell.write(id).await.map(Some),
             _ => (cell.compare_exchange(cell.get(), Some(id)).await).map(Result::ok),
@@ -93,13 +95,16 @@ impl CellWorkload {
     async fn read(&self, cell: &Writer<Cell<u64>>) -> Option<Option<u64>> {
         let read = StrongRead::begin(&self.run);
         let view = cell.strong().await.ok()?;
-        let (value, generation) = (view.read().copied(), view.version().map(|it| it.generation));
+        let value = view.read().copied();
+        let generation = view.version().map(|it| it.generation);
         self.check_current(value, read.began, generation);
         Some(value)
     }
 
     async fn set_once(&self, once: &Writer<Once<u64>>) {
-        let (run, id, epoch) = (&self.run, self.run.unique(), self.run.epoch());
+        let run = &self.run;
+        let id = self.run.unique();
+        let epoch = self.run.epoch();
         let value = match once.write(id).await {
             Ok(result) => result.map_or_else(|existing| existing.output, |_| id),
             Err(error) => return self.writes.fail(id, error),
@@ -111,7 +116,8 @@ impl CellWorkload {
     }
 
     async fn operate(&self, network: &Network, replica: &Replica) -> Failure {
-        let (run, host) = (&self.run, replica.name());
+        let run = &self.run;
+        let host = replica.name();
         let once = Once::builder(network, ONCE).with_config(run.setup.collection_config());
         let open = try_join(self.open(network), once.online_writer());
         let (mut cell, once) = opening(replica, open).await?;

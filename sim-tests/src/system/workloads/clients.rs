@@ -169,7 +169,8 @@ impl ClientWorkload {
 
     async fn reader(&self, network: &Network) -> Failure {
         wait_for_phase(Phase::Faults).await;
-        let (client, faulty) = (self.connect(network).await?, self.connect(network).await?);
+        let client = self.connect(network).await?;
+        let faulty = self.connect(network).await?;
         select! {
             failure = self.watch(&client) => failure,
             failure = self.write(&client) => failure,
@@ -208,15 +209,14 @@ impl ClientWorkload {
     async fn write(&self, client: &Client) -> Failure {
         self.written_at.set(self.run.elapsed());
         loop {
-            let (epoch, key) = (
-                self.run.epoch(),
-                OWN_KEY + self.run.unique() as u32 * 10_000,
-            );
+            let epoch = self.run.epoch();
+            let key = OWN_KEY + self.run.unique() as u32 * 10_000;
             let update = client.update(key, |_| Some((0, Bytes::new())));
             timeout(self.run.duration(SECOND / 1_000, SECOND / 4), update).await;
             let removed = timeout(15 * SECOND, client.remove(key)).await;
             let is_removed = matches!(removed, Some(Ok(_)));
-            let (now, latest) = (self.run.elapsed(), self.written_at.get());
+            let now = self.run.elapsed();
+            let latest = self.written_at.get();
             // The history may have moved on while the client had no gateway.
             if now > latest + 8 * SECOND {
                 self.permit_lag();
@@ -283,7 +283,8 @@ impl Workload for ClientWorkload {
 
     async fn faults(&self, control: &Control, duration: Duration) -> AppResult {
         let slow = LinkFaults::constant(SECOND / 200).with_bandwidth(300_000);
-        let (end, mut limited) = (control.elapsed() + duration, Vec::new());
+        let end = control.elapsed() + duration;
+        let mut limited = Vec::new();
         while control.elapsed() < end {
             for host in control.deployment(SERVERS).replicas() {
                 if !limited.contains(&host) {

@@ -114,7 +114,8 @@ impl DynamicWorkload {
         group: &DynamicGroup,
         map: &Writer<DynamicMap>,
     ) {
-        let (run, epoch) = (&self.run, self.run.epoch());
+        let run = &self.run;
+        let epoch = self.run.epoch();
         if phase() < Phase::Check && run.roll(4) > 0 {
             let id = run.unique();
             match map.insert(id, Payload(id)).await {
@@ -129,7 +130,8 @@ impl DynamicWorkload {
             }
             return;
         }
-        let (read, is_final) = (StrongRead::begin(run), phase() == Phase::Check);
+        let read = StrongRead::begin(run);
+        let is_final = phase() == Phase::Check;
         if let Ok(view) = map.strong().await
             && group.is(Stage::Established)
         {
@@ -151,7 +153,8 @@ impl DynamicWorkload {
 
     /// Opens a random tenant in this `stage` for each request.
     async fn serve_tenants(&self, server: &ServerProcess<'_>, stage: Stage) -> Failure {
-        let (run, servers) = (&self.run, self.run.control().deployment(SERVERS));
+        let run = &self.run;
+        let servers = self.run.control().deployment(SERVERS);
         loop {
             run.pause().await;
             if !servers.is_ready(server.replica.name()) {
@@ -201,7 +204,8 @@ impl DynamicWorkload {
 
     /// Opens the map at the start of every other version, and in the final phase of any version.
     async fn serve_version(&self, server: &ServerProcess<'_>) -> Failure {
-        let (run, replica) = (&self.run, server.replica);
+        let run = &self.run;
+        let replica = server.replica;
         let is_canary = run.canary.borrow().as_deref() == Some(replica.name());
         let has_map =
             (replica.revision() + run.setup.seed as u32 / 2).is_multiple_of(2) != is_canary;
@@ -252,7 +256,8 @@ impl Workload for DynamicWorkload {
         let Some(host) = server_index(replica.name()) else {
             return Ok(());
         };
-        let (network, replica) = (&network, &replica);
+        let network = &network;
+        let replica = &replica;
         let server = &ServerProcess {
             network,
             replica,
@@ -285,7 +290,8 @@ impl Workload for DynamicWorkload {
     }
 
     async fn check(&self, control: &Control) -> AppResult {
-        let (groups, servers) = (&self.run.dynamic, control.deployment(SERVERS).replicas());
+        let groups = &self.run.dynamic;
+        let servers = control.deployment(SERVERS).replicas();
         let is_verified = |group: &Rc<DynamicGroup>| {
             let mut hosts = servers.iter().filter_map(|name| server_index(name));
             hosts.all(|host| self.verified.borrow().contains(&(host, group.name.clone())))

@@ -74,7 +74,8 @@ impl IntrusionWorkload {
     }
 
     async fn serve_accounts(&self, network: &Network, replica: &Replica) -> Failure {
-        let (run, mut config) = (&self.run, self.config());
+        let run = &self.run;
+        let mut config = self.config();
         network
             .discovery()
             .add_ticket(Ticket::new(STAFF, "staff"))?;

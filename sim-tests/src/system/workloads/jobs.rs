@@ -134,7 +134,8 @@ impl Jobs {
     }
 
     fn check_attempt(&self, delivery: &LogDelivery<LogMessage>, role: WorkerRole) {
-        let (run, is_dead) = (&self.run, role == WorkerRole::DeadLetters);
+        let run = &self.run;
+        let is_dead = role == WorkerRole::DeadLetters;
         let is_shipped = run.setup.has_shipped_settings;
         assert_eq!(
             delivery.attempt > self.attempts_max(),
@@ -173,7 +174,9 @@ impl Jobs {
         delivery: &LogDelivery<LogMessage>,
         role: WorkerRole,
     ) -> Result<(), LogError> {
-        let (run, epoch, offset) = (&self.run, self.run.epoch(), delivery.offset);
+        let run = &self.run;
+        let epoch = self.run.epoch();
+        let offset = delivery.offset;
         let is_shipped = run.setup.has_shipped_settings;
         let exclusive = delivery
             .message

@@ -254,7 +254,8 @@ impl MachineWorkload {
         version: u32,
         execute_many: impl AsyncFn(Vec<Reserve>) -> Vec<Result<Executed<u64>, CommandError<Reserve>>>,
     ) {
-        let (run, epoch) = (&self.run, self.run.epoch());
+        let run = &self.run;
+        let epoch = self.run.epoch();
         let count = 1 + run.roll(5) / 3 * run.roll(4);
         let commands: Vec<_> = (0..count).map(|_| self.command(version)).collect();
         let ids: Vec<_> = commands.iter().map(|command| command.id.0).collect();
@@ -302,7 +303,8 @@ impl MachineWorkload {
         replica: &Replica,
         query: impl Future<Output = Result<Queried<Reservations>, QueryError>>,
     ) {
-        let (run, is_final) = (&self.run, phase() == Phase::Check);
+        let run = &self.run;
+        let is_final = phase() == Phase::Check;
         let read = StrongRead::begin(run);
         let began = run.elapsed();
         let Ok(queried) = query.await else {

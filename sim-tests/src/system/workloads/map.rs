@@ -143,7 +143,8 @@ impl MapWorkload {
         writer: Option<&Writer<Entries>>,
     ) -> Failure {
         let client = ClientId(self.run.unique() as u32);
-        let (mut seen, local) = (None, async |key| map.get(&key));
+        let mut seen = None;
+        let local = async |key| map.get(&key);
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
@@ -178,7 +179,8 @@ impl MapWorkload {
     /// Like `operate`, but through a gateway.
     async fn operate_as_client(&self, name: &str, map: &CollectionClient<Entries>) -> Failure {
         let client = ClientId(self.run.unique() as u32);
-        let (mut seen, remote) = (None, async |key| map.get(&key).await.ok()?);
+        let mut seen = None;
+        let remote = async |key| map.get(&key).await.ok()?;
         let mut gateway = map.peer();
         wait_for_phase(Phase::Faults).await;
         loop {
@@ -206,7 +208,8 @@ impl MapWorkload {
         map: &Writer<Entries, A>,
         get: impl AsyncFn(MapKey) -> Option<Payload>,
     ) -> Option<Version> {
-        let (run, epoch) = (&self.run, self.run.epoch());
+        let run = &self.run;
+        let epoch = self.run.epoch();
         let key = MapKey::Register(epoch, run.roll(REGISTERS));
         let expected = get(key).await.map(|payload| payload.0);
         let value = run.unique();
@@ -231,7 +234,8 @@ impl MapWorkload {
                 write.map(|write| done(write.version)).map_err(Error::from)
             }
             _ if run.roll(2) == 0 => {
-                let (old, new) = (expected.map(Payload), Some(Payload(value)));
+                let old = expected.map(Payload);
+                let new = Some(Payload(value));
                 let update = map
                     .update(key, move |now| if now == old { new } else { now })
                     .await;
@@ -277,7 +281,8 @@ impl MapWorkload {
     }
 
     async fn write_session<A>(&self, map: &Writer<Entries, A>) -> Option<Version> {
-        let (run, epoch) = (&self.run, self.run.epoch());
+        let run = &self.run;
+        let epoch = self.run.epoch();
         let id = run.unique();
         let ttl = run.timer_delay();
         // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
@@ -299,7 +304,8 @@ impl MapWorkload {
         name: &str,
         strong: impl Future<Output = MapRead>,
     ) -> Option<Version> {
-        let (run, is_final) = (&self.run, phase() == Phase::Check);
+        let run = &self.run;
+        let is_final = phase() == Phase::Check;
         let read = StrongRead::begin(run);
         let began = run.elapsed();
         let (version, contents) = strong.await?;
@@ -463,7 +469,8 @@ impl MapWorkload {
                 .client()
                 .await
         };
-        let (map, name) = (self.run.client(connect).await?, client_name(replica.name()));
+        let map = self.run.client(connect).await?;
+        let name = client_name(replica.name());
         let watch_range = |keys| map.watch_range(keys, None);
         let read = async || read_client(&map).await;
         select! {
@@ -507,7 +514,8 @@ impl Workload for MapWorkload {
             );
         }
         let has_converged = || {
-            let (finals, watches) = (self.finals.borrow(), self.watches.borrow());
+            let finals = self.finals.borrow();
+            let watches = self.watches.borrow();
             let Some(first) = finals.get(&hosts[0]) else {
                 return false;
             };

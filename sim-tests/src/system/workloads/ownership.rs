@@ -83,7 +83,8 @@ impl OwnershipWorkload {
         replica: &Replica,
         users: &Users,
     ) -> Failure {
-        let (run, servers) = (&self.0, self.0.control().deployment(SERVERS));
+        let run = &self.0;
+        let servers = self.0.control().deployment(SERVERS);
         loop {
             run.pause().await;
             if !servers.is_ready(replica.name()) || phase() != Phase::Faults {
@@ -112,7 +113,8 @@ impl OwnershipWorkload {
         (network, replica, users): (&Network, &Replica, &Users),
         variant: Variant,
     ) {
-        let (run, id) = (&self.0, self.0.unique());
+        let run = &self.0;
+        let id = self.0.unique();
         let is_contended = (users.current.borrow().values()).any(|it| it.variant != variant);
         let foreign_requests = users.foreign_requests(variant);
         users.requests.borrow_mut()[variant as usize] += 1;

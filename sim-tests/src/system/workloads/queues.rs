@@ -134,7 +134,9 @@ impl<C: QueueKind> QueueWorkload<C> {
     }
 
     async fn put(&self, replica: &Replica, queue: &Writer<C>) {
-        let (run, id, epoch) = (&self.run, self.run.unique(), self.run.epoch());
+        let run = &self.run;
+        let id = self.run.unique();
+        let epoch = self.run.epoch();
         match C::put(queue, id).await {
             Ok((version, ())) => {
                 let confirmation = Confirmation::new(run, epoch, Some(version.generation));
@@ -146,7 +148,8 @@ impl<C: QueueKind> QueueWorkload<C> {
     }
 
     async fn take(&self, replica: &Replica, queue: &Writer<C>) {
-        let (run, epoch) = (&self.run, self.run.epoch());
+        let run = &self.run;
+        let epoch = self.run.epoch();
         self.open_takes.set(self.open_takes.get() + 1);
         match C::take(queue).await {
             Ok((version, Some(id))) => {
@@ -177,7 +180,8 @@ impl<C: QueueKind> QueueWorkload<C> {
             return false;
         };
         let generation = view.version().map(|version| version.generation);
-        let (ids, taken) = (C::ids(&view), self.taken.borrow());
+        let ids = C::ids(&view);
+        let taken = self.taken.borrow();
         for id in &ids {
             let is_taken = |take: &Confirmation| take.is_binding(run, read.began, generation);
             assert!(

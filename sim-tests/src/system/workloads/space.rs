@@ -195,7 +195,8 @@ impl SpaceWorkload {
 
     /// Follows the runbook for a full disk, after it has acknowledged messages.
     async fn free(&self, replica: &Replica, handles: &Handles) -> Failure {
-        let (run, journal) = (&self.run, &handles.journal);
+        let run = &self.run;
+        let journal = &handles.journal;
         while self.stage.get() < SpaceStage::Acknowledging {
             sleep(POLL_INTERVAL).await;
         }
@@ -235,7 +236,8 @@ impl SpaceWorkload {
         let is_full = || network.metrics().read().disk.is_some_and(|it| it.is_full);
         loop {
             sleep(self.run.duration(10 * SECOND, 80 * SECOND)).await;
-            let (admin, mut bytes) = (network.admin(), Vec::new());
+            let admin = network.admin();
+            let mut bytes = Vec::new();
             let has_backup = is_full() && admin.backup(map.group_id(), &mut bytes).await.is_ok();
             if has_backup && bytes.len() as u64 > self.capacity / 8 && is_full() {
                 let backup = Backup::open(&bytes[..]).await?;
@@ -314,7 +316,8 @@ impl Workload for SpaceWorkload {
     }
 
     async fn healed(&self, control: &Control) -> AppResult {
-        let (run, stage) = (&self.run, || self.stage.get());
+        let run = &self.run;
+        let stage = || self.stage.get();
         control.wait_until(|| stage() == SpaceStage::Full).await;
         control.sleep(run.duration(60 * SECOND, 80 * SECOND)).await;
         self.stage.set(SpaceStage::Acknowledging);

@@ -58,7 +58,8 @@ impl StreamWorkload {
             builder = builder.require_ticket(validator);
         }
         let producer = builder.build()?;
-        let (process, mut number) = (run.unique(), 0);
+        let process = run.unique();
+        let mut number = 0;
         while phase() < Phase::Check {
             for _ in 0..=run.roll(4) {
                 producer
@@ -80,7 +81,8 @@ impl StreamWorkload {
     }
 
     async fn consume(&self, network: &Network, replica: &Replica) -> Failure {
-        let (run, host) = (&self.run, replica.name());
+        let run = &self.run;
+        let host = replica.name();
         self.received
             .borrow_mut()
             .insert(host.to_owned(), BTreeMap::new());
@@ -132,7 +134,8 @@ impl StreamWorkload {
         let run = &self.run;
         let is = |topic: u64| Criteria::field("topic").is(topic);
         loop {
-            let (one, other) = (run.roll(TOPICS), run.roll(TOPICS));
+            let one = run.roll(TOPICS);
+            let other = run.roll(TOPICS);
             let (criteria, topics) = match run.roll(3) {
                 0 => (is(one), vec![one]),
                 1 => (is(one) | is(other), vec![one, other]),
@@ -169,10 +172,8 @@ impl StreamWorkload {
                     .map_or(number, |it| it + 1);
                 assert!(number >= next, "{host} received {sample:?} twice or late");
                 let gap = (next..number).filter(|it| topics.contains(&(it % TOPICS)));
-                let (gap, reported) = (
-                    gap.count() as u64,
-                    reported.entry(meta.producer).or_default(),
-                );
+                let gap = gap.count() as u64;
+                let reported = reported.entry(meta.producer).or_default();
                 let permitted = if self.has_history { 0 } else { *reported };
                 assert!(
                     gap <= permitted,

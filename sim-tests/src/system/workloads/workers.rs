@@ -65,8 +65,10 @@ pub(super) struct WorkerWorkload {
 impl WorkerWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         let pick = |choices: &[u64]| choices[run.roll(choices.len() as u64) as usize];
-        let (millis, batch) = (pick(&[10, 100, 1_000, 10_000, 90_000]), pick(&[1, 4, 64]));
-        let (count, skew) = ((60_000 / millis).clamp(5, 80), run.roll(3));
+        let millis = pick(&[10, 100, 1_000, 10_000, 90_000]);
+        let batch = pick(&[1, 4, 64]);
+        let count = (60_000 / millis).clamp(5, 80);
+        let skew = run.roll(3);
         let job = |index: u64| ModelJob {
             key: match skew {
                 0 => None,
@@ -105,7 +107,8 @@ impl WorkerWorkload {
                 self.with_node(host, |node| node.waiting += 1);
                 let batch = worker.recv_many(self.batch).await?;
                 self.with_node(host, |it| {
-                    (it.waiting, it.idle_since) = (it.waiting - 1, None);
+                    it.waiting = it.waiting - 1;
+                    it.idle_since = None;
                 });
                 let is_sick = is_first && self.has_sick_node;
                 let (good, bad): (Vec<_>, Vec<_>) =
@@ -163,13 +166,15 @@ impl WorkerWorkload {
         if job.failed_at.contains(host) {
             job.failed_at.clear();
         }
-        (job.attempts, job.holder) = (delivery.attempt, Some(host.to_owned()));
+        job.attempts = delivery.attempt;
+        job.holder = Some(host.to_owned());
         !(job.is_poison || job.is_flaky && job.attempts == 1)
     }
 
     async fn retry(&self, delivery: &LogDelivery<usize>) -> Result<(), LogError> {
         // The default backoff of a poison message would take four minutes.
-        let (is_poison, mut delay) = (self.jobs.borrow()[delivery.message].is_poison, SECOND / 10);
+        let is_poison = self.jobs.borrow()[delivery.message].is_poison;
+        let mut delay = SECOND / 10;
         if is_poison {
             delivery.retry_after(delay).await?;
         } else {
@@ -194,11 +199,9 @@ impl WorkerWorkload {
 
     /// Fails if a worker has waited too long for a message that the rules permit it to take.
     fn check_idle_workers(&self) -> Result<(), String> {
-        let (now, jobs, mut nodes) = (
-            self.run.elapsed(),
-            self.jobs.borrow(),
-            self.nodes.borrow_mut(),
-        );
+        let now = self.run.elapsed();
+        let jobs = self.jobs.borrow();
+        let mut nodes = self.nodes.borrow_mut();
         let unfinished = || {
             jobs[..*self.appended.borrow()]
                 .iter()

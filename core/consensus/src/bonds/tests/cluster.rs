@@ -53,7 +53,9 @@ fn two_leaves_are_bonded_only_while_one_of_them_wants_it() {
     };
     net.run(SECOND);
     for (index, other) in [(1, 2), (2, 1)] {
-        let (peer, groups, leaf_in) = (net.ids[other], [group(1)].into(), [group(1)].into());
+        let peer = net.ids[other];
+        let groups = [group(1)].into();
+        let leaf_in = [group(1)].into();
         net.input(
             index,
             Input::Peer {

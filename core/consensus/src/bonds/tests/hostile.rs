@@ -319,7 +319,9 @@ fn a_bond_is_lost_with_a_wrong_proof() {
     let mut case = BondFixture::bonded();
     case.receive(&[offer(1, 3), message(1)]);
     let events = case.events();
-    let (group, peer, reason) = (group(1), PEER, BondRefusal::InvalidProof);
+    let group = group(1);
+    let peer = PEER;
+    let reason = BondRefusal::InvalidProof;
     let lost = Event::Unbonded {
         group,
         peer,
@@ -625,7 +627,8 @@ fn simultaneous_dial_keeps_the_link_of_the_smaller_id() {
     for (peer, ours_stays) in [(PEER, true), (smaller, false)] {
         for ours_first in [true, false] {
             let mut case = BondFixture::new();
-            let (ours, theirs) = (1, 2);
+            let ours = 1;
+            let theirs = 2;
             if ours_first {
                 case.dialled(ours, peer);
                 case.open(theirs, peer, 1, EXPORTER);

@@ -105,7 +105,8 @@ fn apply(net: &mut BondNetwork, op: &Op) {
         Op::Restart(a) | Op::Pause(a, _) | Op::Announce(a) | Op::Revalidate(a) => (a, a + 1),
         Op::Join(a, _) | Op::Leave(a, _) | Op::Delay(a, ..) => (a, a + 1),
     };
-    let (a, b) = (a % size, b % size);
+    let a = a % size;
+    let b = b % size;
     if a == b {
         return;
     }

@@ -125,7 +125,8 @@ fn peer_without_the_write_key_gets_no_bond(config: Config) {
     let reaction = case.receive(&[offer(None)]);
     assert!(!reaction.is_bonded, "the bond is refused");
     assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
-    let (group, code) = (group(1), NOT_PROVED);
+    let group = group(1);
+    let code = NOT_PROVED;
     assert_eq!(reaction.sent, [Item::Refuse { group, code }]);
     assert!(case.receive(&[offer(good())]).is_bonded);
 }
@@ -196,7 +197,8 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
         let reaction = case.receive(&[offer(write)]);
         assert!(!reaction.is_bonded);
         assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
-        let (of, code) = (group(1), NOT_PROVED);
+        let of = group(1);
+        let code = NOT_PROVED;
         assert_eq!(reaction.sent, [Item::Refuse { group: of, code }]);
         assert_eq!(case.receive(&[offer(write)]).closed, Some(NOT_PROVED));
     }

@@ -204,7 +204,8 @@ impl EventLineage {
             return Ok(());
         }
         if epoch == EventEpoch::NONE {
-            let (offset, end) = (next, self.end);
+            let offset = next;
+            let end = self.end;
             return Err(PositionError::BeyondEnd { offset, end });
         }
         let mut epochs = self.epochs.iter();

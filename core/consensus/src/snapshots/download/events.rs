@@ -98,7 +98,8 @@ impl EventFetch {
         if self.sources.is_pending(|_| true) {
             return None;
         }
-        let (mut is_exhausted, mut are_trimmed) = (true, true);
+        let mut is_exhausted = true;
+        let mut are_trimmed = true;
         for mut rest in wanted.iter().copied() {
             while rest.first < rest.end {
                 let may_have = |peer, _: &Source| self.refusal(peer, &rest).is_none();
@@ -127,7 +128,8 @@ impl EventFetch {
                 }
             }
         }
-        (self.is_exhausted, self.are_trimmed) = (is_exhausted, are_trimmed);
+        self.is_exhausted = is_exhausted;
+        self.are_trimmed = are_trimmed;
         let mut refusals = self.refusals.values().flatten();
         self.is_undecided = refusals.any(|refusal| refusal.reason == RefusalReason::Behind);
         self.retry_at.get_or_insert(now + self.retry_interval);

@@ -122,7 +122,8 @@ impl FetchWindow {
         let Some((first, last)) = entries.first().zip(entries.last()) else {
             return;
         };
-        let (first, last) = (first.index, last.index);
+        let first = first.index;
+        let last = last.index;
         let range = self
             .ranges
             .iter_mut()

@@ -101,7 +101,8 @@ impl ReceivedChunks {
     /// unwritten until they are passed to [`part_written`](Self::part_written).
     pub(super) fn unwritten_part(&self, len_max: u64) -> Option<DownloadPart> {
         let (snapshot, _) = self.current.filter(|_| self.needs_write())?;
-        let (mut chunks, mut len) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut len = 0;
         for digest in self.buffered.iter().chain(&self.reused) {
             let chunk = &self.chunks[digest];
             chunks.push((*digest, chunk.clone()));

@@ -34,7 +34,8 @@ impl DownloadRoom {
     ///
     /// Liveness: a download that does not fit stalls all groups of the node, and repeats forever.
     fn fits(&self, len: u64, received: Option<u64>) -> bool {
-        let (disk, rest) = (&self.disk, len.saturating_sub(received.unwrap_or(0)));
+        let disk = &self.disk;
+        let rest = len.saturating_sub(received.unwrap_or(0));
         // A download that has started has some slack, so that it does not fail by a few bytes.
         let (margin, slack) = match received {
             None => (disk.reserve / 4, 0),

@@ -71,7 +71,8 @@ impl Confirmation {
         p: usize,
         steps: &mut Steps<'_, ConfirmationState, ConfirmationAction>,
     ) {
-        let (node, peer) = (steps.from.nodes[i], steps.from.peers[p]);
+        let node = steps.from.nodes[i];
+        let peer = steps.from.peers[p];
         let is_own = peer.attempt == Some(i as u8);
         if node.phase == ConfirmationPhase::Looking
             && peer.registrations == 0
@@ -107,7 +108,8 @@ impl Confirmation {
     }
 
     fn decide(&self, i: usize, steps: &mut Steps<'_, ConfirmationState, ConfirmationAction>) {
-        let (nodes, node) = (steps.from.nodes, steps.from.nodes[i]);
+        let nodes = steps.from.nodes;
+        let node = steps.from.nodes[i];
         let enter = |phase| {
             move |next: &mut ConfirmationState| {
                 next.nodes[i] = ConfirmationNode { phase, replies: 0 }

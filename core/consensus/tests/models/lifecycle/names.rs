@@ -111,7 +111,8 @@ impl Model for Names {
         };
         if from.voters.iter().all(has_successor) {
             steps.fair(("recover", 0), |next| {
-                (next.has_recovered, next.is_split) = (true, have_quorum);
+                next.has_recovered = true;
+                next.is_split = have_quorum;
             });
         }
     }

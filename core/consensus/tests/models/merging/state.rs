@@ -230,7 +230,8 @@ impl MergingState {
 
     /// Returns how many commands from each generation are included at the given log position.
     fn writes(&self, (generation, point): (u8, u8)) -> [u8; GENERATIONS] {
-        let (log, mut writes) = (self.log(generation), [0; GENERATIONS]);
+        let log = self.log(generation);
+        let mut writes = [0; GENERATIONS];
         writes[generation as usize] = log.at(point).commands;
         if let Some(parent) = log.recovered_from {
             writes[parent as usize] = log.inherited;

@@ -252,7 +252,8 @@ impl Merging {
         for seal in self.seals_known_to(state, member) {
             let named = state.log(generation).at(seal).sealed;
             for other in state.live_members() {
-                let (into, mut point) = (other.generation, other.applied);
+                let into = other.generation;
+                let mut point = other.applied;
                 if into == generation || state.log(into).at(point).sealed.is_some() {
                     continue;
                 }
@@ -273,7 +274,8 @@ impl Merging {
         }
         if !state.has_majority(generation) {
             for other in state.live_members() {
-                let (into, point) = (other.generation, other.applied);
+                let into = other.generation;
+                let point = other.applied;
                 let log = state.log(into);
                 if log.recovered_from == Some(generation) && log.at(point).sealed.is_none() {
                     options.push(SwitchOption {

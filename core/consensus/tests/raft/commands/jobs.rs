@@ -77,8 +77,8 @@ impl Interpreter {
                     .machine(node)
                     .ok_or("the node is down")?
                     .status();
-                let (is_suspended, is_repairing) =
-                    (status.flags.is_suspended, status.flags.is_repairing);
+                let is_suspended = status.flags.is_suspended;
+                let is_repairing = status.flags.is_repairing;
                 let is_retained = this.cluster.node(node).disk.image.is_damaged();
                 let line = format!(
                     "  {}: suspended={is_suspended} repairing={is_repairing} \

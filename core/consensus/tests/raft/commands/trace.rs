@@ -90,7 +90,8 @@ impl Hooks for Trace {
                 (Detail::Events, self.names.event(event))
             }
             Output::ReadReady(read, version) => {
-                let (read, state) = (&self.reads[read.0 as usize - 1], list(machine));
+                let read = &self.reads[read.0 as usize - 1];
+                let state = list(machine);
                 let line = format!("read {read} at {}: {state}", version.index);
                 (Detail::Events, line)
             }

@@ -101,7 +101,8 @@ mod tests {
             (vec![], vec![], false),
         ];
         for (one, other, expected) in table {
-            let (one, other) = (Cost(one), Cost(other));
+            let one = Cost(one);
+            let other = Cost(other);
             assert_eq!(one.is_clearly_below(&other), expected, "{one:?} {other:?}");
             assert!(!(expected && other.is_clearly_below(&one)));
         }
@@ -109,7 +110,8 @@ mod tests {
 
     #[test]
     fn initial_selection_uses_no_margin() {
-        let (near, far) = (Cost(vec![rtt(100)]), Cost(vec![rtt(101)]));
+        let near = Cost(vec![rtt(100)]);
+        let far = Cost(vec![rtt(101)]);
         assert_eq!(near.compare(&far), Ordering::Less);
         assert_eq!(
             far.compare(&Cost(vec![CostComponent::Rtt(None)])),

@@ -340,7 +340,8 @@ fn messages_missed_after_a_producer_restart_are_counted() {
 fn a_cancelled_attempt_reports_a_lost_history_only_if_it_was_accepted_in_another_run() {
     let other = ProducerInstance::from_bytes([3; 32]);
     for (run, is_lost) in [(RUN, false), (other, true)] {
-        let (mut machine, mut now) = (machine(), Instant::ZERO);
+        let mut machine = machine();
+        let mut now = Instant::ZERO;
         listed(&mut machine, now, &[candidate(1)]);
         handle(&mut machine, now, subscribed(0, RUN, 0));
         handle(&mut machine, now, lost(0, span(RUN, 0, 10)));

@@ -229,7 +229,8 @@ impl<T> CriteriaIndex<T> {
         let keys = self.keys(&criteria).unwrap_or_default();
         for key in &keys {
             let field = self.field(&key.path).unwrap_or_else(|| {
-                let (path, comparison) = (key.path.clone(), Comparison::Exists);
+                let path = key.path.clone();
+                let comparison = Comparison::Exists;
                 self.uses.push((KeyHash::of_path(&path), BTreeMap::new()));
                 self.fields.push(Step::Compare { path, comparison });
                 self.fields.len() - 1
@@ -284,7 +285,8 @@ impl<T> CriteriaIndex<T> {
         let mut needs_scan = false;
         let mut look_up = |field: usize, _: &Comparison, value: FieldValue<'_>| {
             let (seed, uses) = &self.uses[field];
-            let (mut hash, mut hashed) = (*seed, 0);
+            let mut hash = *seed;
+            let mut hashed = 0;
             for prefix in uses.keys() {
                 match (*prefix, value.as_bytes()) {
                     (None, _) => match seed.equal_to(value) {
@@ -292,7 +294,8 @@ impl<T> CriteriaIndex<T> {
                         None => needs_scan = true,
                     },
                     (Some(len), Some(bytes)) if len <= bytes.len() => {
-                        (hash, hashed) = (hash.add(&bytes[hashed..len]), len);
+                        hash = hash.add(&bytes[hashed..len]);
+                        hashed = len;
                         matching.extend(self.bucket(hash.prefix()));
                     }
                     (Some(_), _) => break,

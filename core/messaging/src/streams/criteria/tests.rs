@@ -171,7 +171,8 @@ fn oversized_criteria_are_rejected_by_both_sides() {
 fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
     // The length leaves room for the operators that are appended at the end.
     prop::collection::vec(0..6u8, 1..STEPS_MAX / 2).prop_map(|program| {
-        let (mut stack, mut applied) = (Vec::<Criteria>::new(), Vec::new());
+        let mut stack = Vec::<Criteria>::new();
+        let mut applied = Vec::new();
         for step in program {
             let enough = match step {
                 0..=2 => true,
@@ -186,7 +187,8 @@ fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
                 0..=2 => Criteria::field(&step.to_string()).is(true),
                 5 => !stack.pop().unwrap(),
                 _ => {
-                    let (right, left) = (stack.pop().unwrap(), stack.pop().unwrap());
+                    let right = stack.pop().unwrap();
+                    let left = stack.pop().unwrap();
                     if step == 3 {
                         left & right
                     } else {
@@ -197,7 +199,8 @@ fn formulas() -> impl Strategy<Value = (Criteria, Vec<u8>)> {
             stack.push(criteria);
         }
         while stack.len() > 1 {
-            let (right, left) = (stack.pop().unwrap(), stack.pop().unwrap());
+            let right = stack.pop().unwrap();
+            let left = stack.pop().unwrap();
             stack.push(left | right);
             applied.push(4);
         }
@@ -216,7 +219,8 @@ fn truth(flags: [bool; 3], program: &[u8]) -> bool {
             0..=2 => flags[usize::from(step)],
             5 => !stack.pop().unwrap(),
             _ => {
-                let (right, left): (bool, bool) = (stack.pop().unwrap(), stack.pop().unwrap());
+                let right: bool = stack.pop().unwrap();
+                let left: bool = stack.pop().unwrap();
                 if step == 3 {
                     left && right
                 } else {

@@ -260,7 +260,8 @@ impl Buffer {
 
     /// Returns the first sequence number of the oldest segment that is within the limits.
     fn oldest(&self, now: WallTime) -> Option<u64> {
-        let (mut messages, mut bytes) = (self.messages, self.bytes);
+        let mut messages = self.messages;
+        let mut bytes = self.bytes;
         let oldest = self.segments.iter().find(|segment| {
             let is_within = self.is_within(segment, messages, bytes, now);
             messages -= u64::from(segment.count);
@@ -303,7 +304,9 @@ impl Buffer {
     /// Appends the messages from sequence number `next` on to `frames`, and stops after the segment
     /// that reaches `limit` bytes. Returns the number of messages and the next sequence number.
     pub fn read(&self, next: u64, limit: usize, frames: &mut Vec<Bytes>) -> (u64, u64) {
-        let (mut messages, mut after, mut len) = (0, next, 0);
+        let mut messages = 0;
+        let mut after = next;
+        let mut len = 0;
         for segment in self.segments_from(next) {
             if len >= limit {
                 break;
@@ -332,7 +335,8 @@ impl Buffer {
     /// sequence number after them. Each segment consists of one or two chunks. Returns `None` if
     /// no fold is attached.
     pub fn unprocessed(&mut self, limit: usize) -> Option<(Vec<Vec<Bytes>>, u64)> {
-        let (mut segments, mut len) = (Vec::new(), 0);
+        let mut segments = Vec::new();
+        let mut len = 0;
         let mut end = self.fold.as_ref()?.next;
         for segment in self.segments_from(end) {
             if len >= limit {

@@ -60,7 +60,8 @@ enum Observed {
 
 /// Decodes `frames` like a consumer that expects sequence number `next`.
 fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
-    let (mut buffer, mut progress) = (FrameBuffer::new(FRAME_LEN_MAX), Progress::new(next));
+    let mut buffer = FrameBuffer::new(FRAME_LEN_MAX);
+    let mut progress = Progress::new(next);
     frames.into_iter().for_each(|frame| buffer.push(frame));
     let mut observed = Vec::new();
     while let Some(frame) = buffer.next_frame().unwrap() {
@@ -141,7 +142,8 @@ fn read_one(cursor: &mut Cursor, buffer: &Buffer, frames: &mut Vec<Bytes>) -> Ca
 
 fn a_late_consumer_reads_the_whole_history(mut buffer: Buffer) {
     fill(&mut buffer, 0..3);
-    let (mut cursor, mut frames) = (Cursor::new(5), Vec::new());
+    let mut cursor = Cursor::new(5);
+    let mut frames = Vec::new();
     while read_one(&mut cursor, &buffer, &mut frames) == CatchUp::Behind {}
     assert_eq!(
         observe(frames, 5, false),

@@ -36,7 +36,8 @@ impl Stream {
             activity: Activity::default(),
             extension: 0,
         };
-        (stream.detector.mutant, stream.reporter.mutant) = (mutant, mutant);
+        stream.detector.mutant = mutant;
+        stream.reporter.mutant = mutant;
         stream
     }
 
@@ -180,7 +181,8 @@ fn reads_in_batches_extend_the_queue_evenly() {
 
 #[test]
 fn a_consumer_reports_only_new_reads_after_enough_bytes_and_time() {
-    let (mut reporter, now) = (Reporter::default(), Instant::ZERO);
+    let mut reporter = Reporter::default();
+    let now = Instant::ZERO;
     assert!(!reporter.receive(now, 1, REPORT_LEN - 1));
     assert!(reporter.receive(now, 1, 1));
     let activity = Activity {

@@ -130,7 +130,8 @@ fn a_complete_stream_is_delivered_before_a_reset(mut ends: Ends) {
         "a complete stream delays the reset"
     );
     ends.exchange();
-    let (first, end) = (ends.consumers.take(complete), ends.consumers.take(slow));
+    let first = ends.consumers.take(complete);
+    let end = ends.consumers.take(slow);
     assert!(matches!(first, Some(ChannelFrame::Segment(_))));
     let too_slow = Marker::End(CloseCode::STREAM_TOO_SLOW);
     assert!(matches!(end, Some(ChannelFrame::Marker(_, it)) if it == too_slow));
@@ -168,7 +169,8 @@ fn the_scripts_pass_without_mutants() {
 fn the_scripts_detect_their_mutants() {
     smalti_base::assert_noticed(&DETECTED_BY, |mutant| {
         let mut ends = Ends::default();
-        (ends.producer.mutant, ends.consumers.mutant) = (Some(mutant), Some(mutant));
+        ends.producer.mutant = Some(mutant);
+        ends.consumers.mutant = Some(mutant);
         ends
     });
 }

@@ -89,7 +89,8 @@ proptest! {
 
 #[test]
 fn reads_return_the_written_values() {
-    let (cell, once) = (CellModel(Some(7)).expected(), OnceModel(Some(7)).expected());
+    let cell = CellModel(Some(7)).expected();
+    let once = OnceModel(Some(7)).expected();
     assert_eq!((cell.read(), cell.is_empty()), (Some(&7), false));
     assert_eq!((once.read(), once.is_empty()), (Some(&7), false));
     assert!(Cell::<u16>::default().is_empty() && Once::<u16>::default().is_empty());

@@ -103,7 +103,8 @@ fn large_vec_matches_std_vec() {
 #[ignore = "slow; runs in the long tier"]
 fn large_queue_matches_sorted_list() {
     check_large::<QueueModel>(3_000, |rng| {
-        let (priority, value) = (rng.random_range(0..=u8::MAX), rng.random_range(0..3));
+        let priority = rng.random_range(0..=u8::MAX);
+        let value = rng.random_range(0..3);
         let entry = |rng: &mut ChaCha8Rng| (rng.random_range(0..=u8::MAX), key(rng), 0);
         match rng.random_range(0..100) {
             0..40 => QueueOperation::Insert(priority, key(rng), value),

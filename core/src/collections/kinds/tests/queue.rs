@@ -145,7 +145,8 @@ impl Model for QueueModel {
 }
 
 fn operations() -> BoxedStrategy<Operation<u8, String, u16>> {
-    let (priority, value) = (0..6_u8, 0..3_u16);
+    let priority = 0..6_u8;
+    let value = 0..3_u16;
     let entry = (priority.clone(), word(), value.clone());
     let bound = prop_oneof![
         priority.clone().prop_map(Bound::Included),

@@ -56,7 +56,8 @@ fn keys_expire_at_their_deadlines_and_are_reported_as_removed() {
         Operation::InsertWithTtl(3, 0, Duration::MAX),
         Operation::InsertWithTtl(4, 0, Duration::ZERO),
     ]);
-    let (step, end) = (Duration::from_micros(1), timed.map.history().end());
+    let step = Duration::from_micros(1);
+    let end = timed.map.history().end();
     timed.advance(SECOND - step);
     assert_eq!(timed.keys(), [1, 2, 3]);
     timed.advance(step);

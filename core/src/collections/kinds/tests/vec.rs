@@ -44,7 +44,8 @@ impl Model for VecModel {
                 reply(self.0.remove(position))
             }
             Operation::Swap(a, b) => {
-                let (a, b) = (self.check(a, len)?, self.check(b, len)?);
+                let a = self.check(a, len)?;
+                let b = self.check(b, len)?;
                 self.0.swap(a, b);
                 reply(())
             }

@@ -267,7 +267,8 @@ fn add_map_op<V: Version>(batch: &mut Batch<Map<String, V>>, rng: &mut ChaCha8Rn
 }
 
 fn add_queue_op<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng: &mut ChaCha8Rng) {
-    let (priority, value) = (random_below(rng, 4), V::of(random_below(rng, 6)));
+    let priority = random_below(rng, 4);
+    let value = V::of(random_below(rng, 6));
     match random_below(rng, 15) {
         14 => {
             batch.clear();
@@ -304,10 +305,8 @@ fn add_queue_op<V: Version>(batch: &mut Batch<PriorityQueue<u8, String, V>>, rng
 }
 
 fn add_vec_op<V: Version>(batch: &mut Batch<Items<V>>, rng: &mut ChaCha8Rng) {
-    let (index, item) = (
-        usize::from(random_below(rng, 9)),
-        V::of(random_below(rng, 6)),
-    );
+    let index = usize::from(random_below(rng, 9));
+    let item = V::of(random_below(rng, 6));
     match random_below(rng, 11) {
         9 => {
             batch.truncate(index);
@@ -397,10 +396,8 @@ fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialE
             fresh.undecodable_values()
         );
         if rng.random_bool(0.1) {
-            let (to, from) = (
-                random_below(&mut rng, 4).into(),
-                random_below(&mut rng, 4).into(),
-            );
+            let to = random_below(&mut rng, 4).into();
+            let from = random_below(&mut rng, 4).into();
             members.restore(to, from, random_below(&mut rng, 200).into());
         }
     }

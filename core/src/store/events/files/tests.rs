@@ -78,7 +78,8 @@ fn read(files: &EventFiles, range: EventRange) -> FileRead {
 /// Flips a bit in the event with the offset 5.
 fn damage(disk: &MemoryDisk) {
     let file = disk.open(&disk.list().unwrap()[0]).unwrap();
-    let (at, mut byte) = (file.len().unwrap() * 11 / 20, [0]);
+    let at = file.len().unwrap() * 11 / 20;
+    let mut byte = [0];
     file.read_at(at, &mut byte).unwrap();
     file.write_at(at, &[byte[0] ^ 1]).unwrap();
 }

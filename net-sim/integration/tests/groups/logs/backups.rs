@@ -11,7 +11,8 @@ use super::cluster::{LogCluster, MEMBERS, append_texts, run, run_with, text};
 use super::{SECOND, compacting, soon, until};
 
 async fn back_up(cluster: &LogCluster, log: &Log<String>) -> Result<Vec<u8>, smalti_core::Error> {
-    let (node, mut bytes) = (cluster.node("a"), Vec::new());
+    let node = cluster.node("a");
+    let mut bytes = Vec::new();
     node.admin().backup(log.group_id(), &mut bytes).await?;
     Ok(bytes)
 }
@@ -21,7 +22,8 @@ async fn restore(
     log: &Log<String>,
     bytes: &[u8],
 ) -> Result<(), smalti_core::Error> {
-    let (node, backup) = (cluster.node("a"), Backup::open(bytes).await?);
+    let node = cluster.node("a");
+    let backup = Backup::open(bytes).await?;
     node.admin().restore(log.group_id(), backup).await.map(drop)
 }
 
@@ -144,7 +146,8 @@ fn retention_waits_for_a_slow_backup() {
         let retention = Retention::default().max_messages(600);
         let [log] = cluster.open_texts(["a"], retention).await;
         append_texts(&log, 0..600).await;
-        let (node, (mut writer, mut reader)) = (cluster.node("a"), tokio::io::duplex(1_024));
+        let node = cluster.node("a");
+        let (mut writer, mut reader) = tokio::io::duplex(1_024);
         let group = log.group_id();
         let take = async move { node.admin().backup(group, &mut writer).await };
         let read = async {

@@ -51,10 +51,12 @@ pub(super) fn run_with(
     consensus: ConsensusConfig,
     test: impl AsyncFn(&LogCluster) -> AppResult + 'static,
 ) {
-    let (cluster, test) = (Rc::new(LogCluster::default()), Rc::new(test));
+    let cluster = Rc::new(LogCluster::default());
+    let test = Rc::new(test);
     let mut config = Config::default();
     config.consensus = consensus;
-    let (of_outsider, of_script) = (cluster.clone(), cluster.clone());
+    let of_outsider = cluster.clone();
+    let of_script = cluster.clone();
     let mut simulation = Simulation::new(1)
         .without_tokio_timers()
         .with_production_settings()
@@ -69,10 +71,13 @@ pub(super) fn run_with(
         });
     let bootstrap = PeerAddr::new(simulation.peer_id(OUTSIDER), simulation.address(OUTSIDER));
     for host in HOSTS.into_iter().take(hosts) {
-        let (cluster, config, bootstrap) = (cluster.clone(), config.clone(), bootstrap.clone());
+        let cluster = cluster.clone();
+        let config = config.clone();
+        let bootstrap = bootstrap.clone();
         simulation = simulation.host_on_runtime(host, move |runtime| {
             let builder = NetworkBuilder::new(NETWORK).with_config(config.clone());
-            let (builder, cluster) = (builder.with_bootstrap(bootstrap.clone()), cluster.clone());
+            let builder = builder.with_bootstrap(bootstrap.clone());
+            let cluster = cluster.clone();
             async move {
                 cluster.inspect_files(&*runtime).await?;
                 let node = builder.with_data_dir("data").build_on(runtime).await?;
@@ -82,7 +87,8 @@ pub(super) fn run_with(
         });
     }
     let simulation = simulation.client("test", move || {
-        let (cluster, test) = (cluster.clone(), test.clone());
+        let cluster = cluster.clone();
+        let test = test.clone();
         async move {
             until(|| cluster.nodes.borrow().len() > hosts).await;
             test(&cluster).await?;

@@ -52,7 +52,8 @@ fn concurrent_workers_receive_each_message_once() {
         let logs = cluster.open(MEMBERS, &in_memory()).await;
         append(&logs[0], 0..30).await;
         let work = async |log: &Log<u64>| {
-            let (mut worker, mut done) = (join(log).await, Vec::new());
+            let mut worker = join(log).await;
+            let mut done = Vec::new();
             // The timeout is long enough to reveal a redelivery.
             while let Some(batch) = timeout(2 * ACK_TIMEOUT, worker.recv_many(4)).await {
                 let batch = batch.unwrap();
@@ -78,7 +79,8 @@ fn the_message_of_a_crashed_worker_is_redelivered_after_the_timeout() {
         append(&logs[0], 0..1).await;
         let leader = cluster.index_of(logs[0].status().leader);
         let survivor = &logs[(leader + 1) % 3];
-        let (mut failing, mut other) = (join(&logs[leader]).await, join(survivor).await);
+        let mut failing = join(&logs[leader]).await;
+        let mut other = join(survivor).await;
         let before = cluster.now();
         drop(next(&mut failing, 0, 1).await);
         cluster.control().crash(MEMBERS[leader]);
@@ -285,7 +287,8 @@ fn only_one_idle_worker_of_a_node_claims_a_new_message() {
 fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
     run(3, async |cluster| {
         let [log, _b, _c] = cluster.open(MEMBERS, &in_memory()).await;
-        let (mut slow, mut other) = (join(&log).await, join(&log).await);
+        let mut slow = join(&log).await;
+        let mut other = join(&log).await;
         append(&log, 0..1).await;
         while log.consumer_group_status(WORKERS).await?.pending == 0 {
             assert!(slow.recv().now_or_never().is_none());
@@ -314,7 +317,8 @@ fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
             append(&a, 0..1).await;
             let mut stopping = a.consumer_group(WORKERS).join().await?;
             let delivery = next(&mut stopping, 0, 1).await;
-            let (mut other, before) = (b.consumer_group(WORKERS).join().await?, cluster.now());
+            let mut other = b.consumer_group(WORKERS).join().await?;
+            let before = cluster.now();
             match is_graceful {
                 true => cluster.node("a").shutdown().await,
                 false => cluster.control().crash("a"),
@@ -512,7 +516,8 @@ fn a_worker_waits_through_a_lost_quorum() {
         let [a, _b, _c] = cluster.open(MEMBERS, &durable()).await;
         append(&a, 0..3).await;
         let mut worker = join(&a).await;
-        let [first, second] = [next(&mut worker, 0, 1).await, next(&mut worker, 1, 1).await];
+        let first = next(&mut worker, 0, 1).await;
+        let second = next(&mut worker, 1, 1).await;
         cluster.control().partition("a", ["b", "c"]);
         let repair = async {
             sleep(100 * SECOND).await;
@@ -564,7 +569,8 @@ fn a_rejected_message_is_listed_and_the_messages_of_a_key_are_discarded() {
 #[test]
 fn extreme_durations_are_usable() {
     run(1, async |cluster| {
-        let (node, max) = (cluster.node("a"), Duration::MAX);
+        let node = cluster.node("a");
+        let max = Duration::MAX;
         let config = in_memory().with_command_timeout(Duration::ZERO);
         let retention = Retention::default()
             .max_age(max)

@@ -139,7 +139,8 @@ fn a_consumer_stays_with_a_source_that_is_idle_or_sends_a_large_message_slowly()
     run(3, async |cluster| {
         let open = async |node| Log::<String>::builder(&node, LOG).online_writer().await;
         let [log, _b, _c] = cluster.on_each(MEMBERS, open).await;
-        let (log, outsider) = (log?, cluster.node(OUTSIDER));
+        let log = log?;
+        let outsider = cluster.node(OUTSIDER);
         log.append("x".repeat(1 << 20)).await?;
         sleep(10 * SECOND).await;
         // The message takes 21 s.

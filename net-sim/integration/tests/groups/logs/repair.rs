@@ -41,7 +41,8 @@ async fn fill(log: &Log<String>, map: &MapWriter<u64, String>) {
 
 /// Damages all files of a host whose names start with `prefix`.
 fn damage(cluster: &LogCluster, host: &str, prefix: &str, damage: FileDamage) {
-    let (disk, prefix) = (cluster.control().disk(host), format!("data/{prefix}"));
+    let disk = cluster.control().disk(host);
+    let prefix = format!("data/{prefix}");
     let mut names: Vec<_> = disk.files().into_keys().collect();
     names.retain(|name| name.starts_with(&prefix));
     assert!(!names.is_empty(), "there is no file {prefix}");
@@ -168,7 +169,8 @@ fn a_recovery_continues_from_the_intact_part_of_a_damaged_log() {
         for number in 0..10 {
             map.insert(number, text(number)).await?;
         }
-        let (disk, segment) = (cluster.control().disk("a"), "data/wal-0000000001");
+        let disk = cluster.control().disk("a");
+        let segment = "data/wal-0000000001";
         disk.flip_bit(segment, 70_000, 0);
         cluster.reboot(&["a"]).await;
         let map = open().await?;

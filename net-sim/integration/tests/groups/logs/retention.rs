@@ -16,7 +16,8 @@ fn the_limit_on_messages_is_exact() {
         let [log] = cluster.open_with(["a"], &in_memory(), retention).await;
         append(&log, 0..25).await;
         assert_eq!(log.offsets().await?, 15..25);
-        let (offset, first) = (14, 15);
+        let offset = 14;
+        let first = 15;
         let error = Some(LogError::NotRetained { offset, first });
         assert_eq!(log.read(offset).await.err(), error);
         let workers = log.consumer_group("workers").start(Start::Offset(offset));
@@ -29,7 +30,8 @@ fn the_limit_on_messages_is_exact() {
         let mut events = late.events();
         receive(&mut late, 15..25).await;
         assert_eq!(missed(&late), 12);
-        let (peer, messages) = (cluster.node("a").local().id(), 12);
+        let peer = cluster.node("a").local().id();
+        let messages = 12;
         let lagged = ConsumerEvent::Lagged { peer, messages };
         while soon(events.recv()).await.unwrap()? != lagged {}
 

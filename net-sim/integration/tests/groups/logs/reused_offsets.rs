@@ -79,7 +79,8 @@ fn a_deletion_stops_the_consumers_of_members_and_of_other_nodes() {
 #[test]
 fn a_restore_stops_only_the_consumers_that_have_received_lost_messages() {
     run(1, async |cluster| {
-        let (node, [log]) = (cluster.node("a"), cluster.open(["a"], &durable()).await);
+        let node = cluster.node("a");
+        let [log] = cluster.open(["a"], &durable()).await;
         let mut consumer = cluster
             .consumer(in_memory())
             .start(Start::Offset(0))

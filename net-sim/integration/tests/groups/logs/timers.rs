@@ -230,7 +230,8 @@ fn the_downtime_of_one_member_does_not_count() {
 fn a_restored_timer_fires_after_the_time_that_remained_at_the_backup() {
     run(1, async |cluster| {
         let [group] = cluster.join(["a"], Storage::InMemory).await;
-        let (node, due) = (cluster.node("a"), set_timer(cluster, &group, 10).await);
+        let node = cluster.node("a");
+        let due = set_timer(cluster, &group, 10).await;
         sleep(4 * SECOND).await;
         // A backup has the time of the last entry.
         group.execute(Block).await?;

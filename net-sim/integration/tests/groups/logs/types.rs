@@ -313,12 +313,14 @@ fn a_consumer_with_a_newer_type_decodes_older_messages() {
     }
 
     run(1, async |cluster| {
-        let (member, outsider) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let outsider = cluster.node(OUTSIDER);
         let log = Log::<Trade>::builder(&member, LOG).online_writer().await?;
         log.append(Trade { price: 7 }).await?;
         let builder = Log::<NewerTrade>::builder(&outsider, LOG).consumer();
         let trade = soon(builder.start(Start::Offset(0)).build()?.recv()).await;
-        let (venue, price) = (None, 7);
+        let venue = None;
+        let price = 7;
         assert_eq!(trade, Some(NewerTrade { venue, price }));
         Ok(())
     });

@@ -11,7 +11,8 @@ use super::{AnyTicket, HOSTS, Numbers, SHOP, Shop, ShopSetup, durable, run};
 /// Sends the operator's command to `member`, from a node that has not opened the collection.
 async fn force_delete(shop: &Shop, member: &str, name: &str) {
     let credentials = durable().credentials(name, shop.group(member, name).unwrap().group);
-    let (operator, member) = (shop.node("shop-2"), shop.node(member).local().id());
+    let operator = shop.node("shop-2");
+    let member = shop.node(member).local().id();
     let delete = async move {
         operator
             .admin()
@@ -67,7 +68,8 @@ fn a_deletion_that_fails_for_lack_of_bootstrap_peers_has_no_later_effect() {
 
             let group = shop.group("shop-0", "tenant").unwrap().group;
             let credentials = durable().credentials("tenant", group);
-            let (operator, member) = (shop.node("shop-3"), shop.node("shop-0").local().id());
+            let operator = shop.node("shop-3");
+            let member = shop.node("shop-0").local().id();
             let delete = async move {
                 let admin = operator.admin();
                 admin.operate(member, &credentials, Operation::Delete).await

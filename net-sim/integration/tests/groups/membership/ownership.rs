@@ -139,7 +139,8 @@ fn the_handles_and_watches_of_a_deleted_map_report_the_deletion() {
         let node = shop.node("shop-2");
         let connect = async move { Numbers::builder(&node, ACME).client().await };
         let client = shop.on("shop-2", connect).await.unwrap();
-        let (mut watch, mut changes) = (client.watch(None), maps[1].watch(None));
+        let mut watch = client.watch(None);
+        let mut changes = maps[1].watch(None);
         assert!(watch.next().await.is_some() && changes.next().await.is_some());
 
         shop.delete("shop-0", &maps[0]).await.unwrap();
@@ -170,7 +171,8 @@ fn a_map_is_created_right_after_a_rolling_update() {
 #[test]
 fn a_hosted_log_has_the_declared_retention_and_is_empty_once_deleted() {
     run(SHOP, async |shop| {
-        let (node, retention) = (shop.node("shop-0"), Retention::default().max_messages(10));
+        let node = shop.node("shop-0");
+        let retention = Retention::default().max_messages(10);
         node.host_logs("audit/", durable(), retention).unwrap();
         let opened = async move {
             let log = Log::<u32>::builder(&node, "audit/a").with_config(durable());

@@ -54,9 +54,11 @@ pub(crate) async fn run(
         .with_storage(Storage::Durable);
     let map = Map::<u64, String>::builder(network, "nemesis map").with_config(config.clone());
     let log = Log::<u64>::builder(network, "nemesis log").with_config(config);
-    let (map, log) = (map.online_writer().await?, log.online_writer().await?);
+    let map = map.online_writer().await?;
+    let log = log.online_writer().await?;
     let mut consumer = log.consumer().start(Start::Offset(0)).build()?;
-    let (logged, received) = (RefCell::new(BTreeSet::new()), watch::Sender::new(0));
+    let logged = RefCell::new(BTreeSet::new());
+    let received = watch::Sender::new(0);
     let consume = async {
         while let Some(value) = consumer.recv().await {
             logged.borrow_mut().insert(value);

@@ -205,7 +205,8 @@ fn require_writes(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
 
 /// Waits until the victim writes again and its files pass the audit.
 fn require_repair(cluster: &mut ProcessCluster<'_>, fault: &str) -> Result<(), Failure> {
-    let (begun, known) = (cluster.elapsed(), cluster.history.len());
+    let begun = cluster.elapsed();
+    let known = cluster.history.len();
     require_writes(cluster)?;
     cluster.request(VICTIM, AUDIT)?;
     let is_intact = |cluster: &ProcessCluster<'_>| {

@@ -133,7 +133,8 @@ pub(crate) async fn run(
     let mut changes = cache.watch(cache.version());
 
     let node = node_of(client_of(options.first));
-    let (is_stopped, mut next_output) = (Cell::new(false), None);
+    let is_stopped = Cell::new(false);
+    let mut next_output = None;
     let mut features = FuturesUnordered::new();
     macro_rules! repeat {
         ($feature:ident, |$value:pat_param| $operation:expr) => {
@@ -370,7 +371,8 @@ async fn visit(guest: &Network, value: u64) -> Result<()> {
 }
 
 async fn scrape_metrics() -> Result<()> {
-    let (mut stream, mut response) = (TcpStream::connect(METRICS).await?, String::new());
+    let mut stream = TcpStream::connect(METRICS).await?;
+    let mut response = String::new();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     stream.read_to_string(&mut response).await?;
     verify(response.contains("smalti_group_"), "metrics are served")

@@ -54,7 +54,8 @@ pub(crate) fn run(
 
     let mut samples = Vec::new();
     while cluster.elapsed() < duration {
-        let (start, end) = (cluster.history.len(), cluster.elapsed() + ROUND);
+        let start = cluster.history.len();
+        let end = cluster.elapsed() + ROUND;
         inject_fault(cluster, rng)?;
         await_progress(cluster)?;
         cluster.wait(end.saturating_sub(cluster.elapsed()))?;

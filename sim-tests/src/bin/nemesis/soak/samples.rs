@@ -64,7 +64,8 @@ impl Sample {
 
     pub(super) fn row(&self) -> String {
         let resources = self.resources.map(|value| value.to_string()).join(",");
-        let (seconds, [median, highest]) = (self.at.as_secs(), self.latency);
+        let seconds = self.at.as_secs();
+        let [median, highest] = self.latency;
         format!(
             "{seconds},{},{resources},{median:.1},{highest:.1}",
             self.node

@@ -132,7 +132,8 @@ impl CallWorkload {
         replica: &Replica,
         function: &'static str,
     ) -> Result<Handler, smalti_core::Error> {
-        let (requests, clock) = (self.requests.clone(), network.clock());
+        let requests = self.requests.clone();
+        let clock = network.clock();
         let worker = replica.name().to_owned();
         let mut builder = network
             .functions()
@@ -188,7 +189,8 @@ impl CallWorkload {
     /// Calls another server once a second. A call to a failed server may wait until its timeout, so
     /// the calls overlap.
     async fn probe(&self, network: &Network, replica: &Replica) -> Failure {
-        let (functions, local) = (network.functions(), network.local().id());
+        let functions = network.functions();
+        let local = network.local().id();
         let handler = functions.handler::<(), (), String>(PROBE);
         let _handler = is_server(replica)
             .then(|| handler.serve(|(), _| async { Ok(()) }))
@@ -217,7 +219,8 @@ impl CallWorkload {
     }
 
     async fn call_in_bursts(&self, network: &Network, host: &str) -> Failure {
-        let (run, caller) = (&self.run, self.caller(network, BURST).build());
+        let run = &self.run;
+        let caller = self.caller(network, BURST).build();
         while phase() < Phase::Check {
             let calls = (0..=run.roll(10)).map(|_| self.call_once(&caller, host, run.unique()));
             futures_util::future::join_all(calls).await;
@@ -263,10 +266,8 @@ impl Workload for CallWorkload {
         run.settled(control).await;
         self.requests.lock().answered.clear();
         self.requests.lock().assignments.clear();
-        let (hosts, servers) = (
-            run.replicas(control),
-            control.deployment(SERVERS).replicas(),
-        );
+        let hosts = run.replicas(control);
+        let servers = control.deployment(SERVERS).replicas();
         let is_balanced = || {
             let ledger = self.requests.lock();
             let is_served = |host| ledger.assignments.iter().any(|(client, _)| client == host);

@@ -360,13 +360,15 @@ fn decreasing_terms_across_ranges_drop_the_source() {
         let found = requested.iter().find(|(_, message)| is_match(message));
         found.map(|(peer, _)| *peer).unwrap()
     };
-    let (honest, liar) = (source_of(Index(1_100)), source_of(Index(1_612)));
+    let honest = source_of(Index(1_100));
+    let liar = source_of(Index(1_612));
     assert_ne!(honest, liar);
     let false_entries = (1_612..=2_123).map(|index| Entry {
         term: Term(1),
         ..entry(index)
     });
-    let (first, commit) = (Index(1_612), Index(3_000));
+    let first = Index(1_612);
+    let commit = Index(3_000);
     catch_up.fetched(at(5), liar, first, false_entries.collect(), commit);
     let true_entries: Vec<_> = (1_100..=1_611).map(entry).collect();
     catch_up.fetched(at(6), honest, Index(1_100), true_entries.clone(), commit);

@@ -535,7 +535,8 @@ impl CatchUpSim {
     /// Reports the leader's current log bounds to the catch-up.
     pub(crate) fn report_leader(&mut self) {
         let leader = &self.sources[&self.leader];
-        let (commit, first_retained) = (leader.commit, leader.first_retained);
+        let commit = leader.commit;
+        let first_retained = leader.first_retained;
         self.update(|catch_up, now| catch_up.update_leader(now, commit, first_retained));
     }
 

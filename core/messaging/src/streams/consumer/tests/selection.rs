@@ -187,7 +187,9 @@ fn ties_between_producers_are_broken_randomly() {
 
 #[test]
 fn a_producer_is_awaited_until_it_answers_is_suspected_or_times_out() {
-    let (mut machine, now, none) = (machine(), Instant::ZERO, BTreeSet::new());
+    let mut machine = machine();
+    let now = Instant::ZERO;
+    let none = BTreeSet::new();
     listed(&mut machine, now, &[candidate(1), candidate(2)]);
     handle(&mut machine, now, subscribed(0, RUN, 0));
     assert!(!machine.awaits_answer(&BTreeSet::from([peer(2)])));

@@ -122,7 +122,8 @@ fn incomparable_keys_are_rejected_by_all_members() {
             fruits.iter().for_each(|fruit| put(&mut batch, *fruit));
             members.commit(0, batch).err()
         };
-        let [apple, pear] = [Fruit::Apple(0), Fruit::Pear(0)];
+        let apple = Fruit::Apple(0);
+        let pear = Fruit::Pear(0);
         assert_eq!(
             commit(&mut members, &[pear, apple]),
             Some(Outcome::Unordered)

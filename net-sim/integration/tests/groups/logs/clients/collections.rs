@@ -59,7 +59,8 @@ fn a_client_reads_and_writes_one_key_of_a_large_durable_map() {
 #[test]
 fn a_client_uses_each_kind_of_collection() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let _set = Set::<u8>::builder(&member, "set").online_writer().await?;
         let set = Set::<u8>::builder(&node, "set").client().await?;
         set.extend([3, 1, 2]).await?;
@@ -103,7 +104,8 @@ fn writes_and_a_watch_continue_exactly_once_after_the_gateway_has_crashed() {
         let client = prices_client(cluster).await;
         let mut watch = client.watch(client.insert("start".into(), 0).await?.version);
         let write = async {
-            let (mut longest, mut previous) = (Duration::ZERO, None);
+            let mut longest = Duration::ZERO;
+            let mut previous = None;
             for value in 0..200 {
                 let began = cluster.now();
                 let written = client.insert("bread".into(), value).await;
@@ -223,7 +225,8 @@ fn a_watch_yields_only_its_range_also_after_it_has_lagged() {
 #[test]
 fn a_watch_pauses_while_the_ticket_has_expired() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         add_ticket(&member, 1_000 * SECOND)?;
         let config = in_memory().require_ticket(Staff);
         let map = Prices::builder(&member, MAP)
@@ -329,7 +332,8 @@ fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
 #[test]
 fn members_and_clients_have_the_same_operations_on_ranges() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let map = Prices::builder(&member, MAP).online_writer().await?;
         let client = Prices::builder(&node, MAP).client().await?;
         let keys = ["a", "a/", "a/x", "a/y", "a0", "b"];
@@ -372,7 +376,8 @@ fn members_and_clients_have_the_same_operations_on_ranges() {
 #[test]
 fn a_large_read_on_a_slow_path_neither_times_out_nor_delays_writes() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let map = Map::<u8, String>::builder(&member, MAP)
             .online_writer()
             .await?;

@@ -72,7 +72,8 @@ fn a_client_leaves_a_gateway_that_does_not_hear_it_and_returns_later() {
 #[test]
 fn a_client_watches_and_removes_a_value_that_the_members_cannot_decode() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let map = Map::<u8, u8>::builder(&member, MAP).online_writer().await?;
         let canary = Map::<u8, u64>::builder(&node, MAP).online_writer().await?;
         canary.insert(1, 1_000).await?;

@@ -121,7 +121,8 @@ fn a_lock_survives_the_gateway_but_not_the_isolation_of_its_holder() {
                 .client()
                 .await
         };
-        let (first, second) = (connect("d").await?, connect(OUTSIDER).await?);
+        let first = connect("d").await?;
+        let second = connect(OUTSIDER).await?;
         let held = first.lock(1).await?;
         assert!(second.try_lock(1).await?.is_none());
         assert_eq!(second.get(&1).await?, Some(()));

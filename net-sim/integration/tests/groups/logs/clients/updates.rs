@@ -90,7 +90,8 @@ fn an_update_compares_bytes_and_gives_only_a_new_key_its_ttl() {
     /// Each decoded copy has another order, and does not equal itself.
     type Readings = HashMap<u32, f64>;
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let map = Map::<u8, Readings>::builder(&member, MAP)
             .online_writer()
             .await?;

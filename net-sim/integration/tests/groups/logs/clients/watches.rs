@@ -45,7 +45,8 @@ impl PartialOrd for CountedKey {
 #[test]
 fn ten_thousand_idle_watches_at_most_double_the_cost_of_a_write() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let map = Map::<CountedKey, u8>::builder(&member, MAP)
             .online_writer()
             .await?;
@@ -99,7 +100,8 @@ fn ten_thousand_idle_watches_at_most_double_the_cost_of_a_write() {
 #[test]
 fn the_limit_of_watches_affects_neither_reads_nor_earlier_watches() {
     run(1, async |cluster| {
-        let (member, node) = (cluster.node("a"), cluster.node(OUTSIDER));
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
         let _map = Map::<u32, u8>::builder(&member, MAP)
             .online_writer()
             .await?;
