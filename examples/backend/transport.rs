@@ -202,7 +202,7 @@ impl Link {
         }
     }
 
-    fn error(&self, (side, code, reason): (Side, CloseCode, Arc<str>)) -> ConnectionError {
+    fn error(&self, side: Side, code: CloseCode, reason: Arc<str>) -> ConnectionError {
         match side == self.side {
             true => ConnectionError::ClosedLocally { code },
             false => ConnectionError::ClosedByPeer { code, reason },

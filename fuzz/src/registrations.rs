@@ -73,7 +73,10 @@ fn simulate(input: &[u8]) -> CreationCluster {
     for node in 1..NODES {
         cluster.nodes[node].config.has_disk = true;
         cluster.start(&[node]);
-        peers.push(ListEntry::Peer(cluster.id(node), false));
+        peers.push(ListEntry::Peer {
+            id: cluster.id(node),
+            has_name: false,
+        });
     }
     for node in 0..NODES {
         cluster.nodes[node].config.list.clone_from(&peers);

@@ -67,4 +67,4 @@ pub use machine::CollectionMachine;
 pub use operations::Operations;
 pub use snapshot::{FrozenContents, collection};
 pub use value::{AnyValue, ExpectedValue, UndecodableValue};
-pub use watches::{Published, WatchId, WatchItem, WatchTable, WatcherId};
+pub use watches::{Published, WatchId, WatchItem, WatchTable, WatcherId, WatcherKind};

@@ -31,10 +31,43 @@ pub enum CollectionQuery {
     Count(EncodedRange),
     /// The member's encoding of the first of these keys that it can decode.
     Key(Vec<Bytes>),
-    /// The elements in a range up to this number, with their values if the flag is set.
-    Rows(EncodedRange, u64, bool),
+    /// The first elements in a range.
+    Rows(RowQuery),
     /// Waits until one of these claims of a session holds its key.
     Grants(SessionId, Vec<ClaimId>),
+}
+
+/// A read of the first elements in a range.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RowQuery {
+    /// The range.
+    pub keys: EncodedRange,
+    /// The maximum number of elements.
+    pub limit: u64,
+    /// Whether the rows include the values.
+    pub with_values: bool,
+}
+
+impl RowQuery {
+    /// Returns a query of up to `limit` keys with their values.
+    #[must_use]
+    pub const fn entries(keys: EncodedRange, limit: usize) -> Self {
+        Self {
+            keys,
+            limit: limit as u64,
+            with_values: true,
+        }
+    }
+
+    /// Returns a query of up to `limit` keys without their values.
+    #[must_use]
+    pub const fn keys(keys: EncodedRange, limit: usize) -> Self {
+        Self {
+            keys,
+            limit: limit as u64,
+            with_values: false,
+        }
+    }
 }
 
 /// A part of the result of a [`CollectionQuery`] or of a watch.
@@ -122,7 +155,8 @@ impl ElementTypes {
     ///
     /// # Errors
     /// Fails if a bound does not have the key type.
-    pub fn keys(&self, (start, end): &EncodedRange) -> Result<KeyRange, String> {
+    pub fn keys(&self, range: &EncodedRange) -> Result<KeyRange, String> {
+        let (start, end) = range;
         let key = |bytes: &Bytes| {
             let key =
                 (self.key.decode)(bytes).and_then(|key| match key.element().is_encoded_as(bytes) {

@@ -8,7 +8,7 @@
 //! version, like a progress notification of etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::task::Waker;
 
 use rb_interval_map::{Interval, IntervalMap};
@@ -17,15 +17,47 @@ use smalti_consensus::{Generation, Index, Version};
 
 use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange};
 
+/// The user of a watcher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatcherKind {
+    /// A client's stream, which is woken before its last reported position leaves the history.
+    Client,
+    /// A watch of the local replica.
+    Member,
+}
+
 /// A task that follows any number of watches: that of a member's watch, or the stream of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatcherId(u64);
 
-/// A watcher, and the number that it has given to one of its watches.
-pub type WatchId = (WatcherId, u64);
+/// Identifies a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatchId {
+    /// The task that follows the watch.
+    pub watcher: WatcherId,
+    /// The number that the watcher has given to the watch.
+    pub number: u64,
+}
 
-/// The history of a replica, and the version at its end.
-pub type Published<'a> = (&'a History<AnyChange>, Option<Version>);
+impl WatcherId {
+    /// Returns the id of this watcher's watch with the given number.
+    #[must_use]
+    pub const fn watch(self, number: u64) -> WatchId {
+        WatchId {
+            watcher: self,
+            number,
+        }
+    }
+}
+
+/// The changes that a replica has published.
+#[derive(Clone, Copy, Debug)]
+pub struct Published<'a> {
+    /// The most recent changes.
+    pub history: &'a History<AnyChange>,
+    /// The version at the end of the history, or `None` if nothing has been written.
+    pub version: Option<Version>,
+}
 
 /// The next item of a watch.
 #[derive(Debug)]
@@ -42,20 +74,29 @@ pub enum WatchItem {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cut {
     Lowest,
-    /// The point directly below the key, or directly above it if the flag is set.
-    At(AnyKey, bool),
+    At(AnyKey, KeySide),
     Highest,
 }
 
+/// The side of a key on which a [`Cut`] lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum KeySide {
+    Below,
+    Above,
+}
+
 /// Returns `None` if the range is empty.
-fn interval((start, end): &KeyRange) -> Option<Interval<Cut>> {
-    let cut = |bound: &Bound<AnyKey>, is_end: bool, unbounded| match bound {
-        Bound::Included(key) => Cut::At(key.clone(), is_end),
-        Bound::Excluded(key) => Cut::At(key.clone(), !is_end),
-        Bound::Unbounded => unbounded,
+fn interval(keys: &KeyRange) -> Option<Interval<Cut>> {
+    let start = match keys.start_bound() {
+        Bound::Included(key) => Cut::At(key.clone(), KeySide::Below),
+        Bound::Excluded(key) => Cut::At(key.clone(), KeySide::Above),
+        Bound::Unbounded => Cut::Lowest,
     };
-    let start = cut(start, false, Cut::Lowest);
-    let end = cut(end, true, Cut::Highest);
+    let end = match keys.end_bound() {
+        Bound::Included(key) => Cut::At(key.clone(), KeySide::Above),
+        Bound::Excluded(key) => Cut::At(key.clone(), KeySide::Below),
+        Bound::Unbounded => Cut::Highest,
+    };
     (start < end).then(|| Interval::new(start, end))
 }
 
@@ -75,8 +116,9 @@ struct Cursor {
 impl Cursor {
     /// Skips the entries that do not concern the watch. Returns the sequence number of the first
     /// one that does, or the published version if entries were missed.
-    fn seek(&mut self, (history, now): Published<'_>) -> Result<Option<u64>, Version> {
-        let Some(now) = now else {
+    fn seek(&mut self, published: Published<'_>) -> Result<Option<u64>, Version> {
+        let history = published.history;
+        let Some(now) = published.version else {
             return Ok(None);
         };
         // The log indexes of two generations are not comparable. A gap in the history does not
@@ -105,12 +147,15 @@ impl Cursor {
             .is_some_and(|it| it.index < next || is_early(it))
     }
 
-    fn has_item(&mut self, published @ (_, now): Published<'_>) -> bool {
+    fn has_item(&mut self, published: Published<'_>) -> bool {
+        let now = published.version;
         self.seek(published) != Ok(None)
             || now.is_some_and(|now| self.has_reached(now.index.next()))
     }
 
-    fn take(&mut self, published @ (history, now): Published<'_>) -> Option<WatchItem> {
+    fn take(&mut self, published: Published<'_>) -> Option<WatchItem> {
+        let history = published.history;
+        let now = published.version;
         let first = match self.seek(published) {
             Ok(first) => first,
             Err(now) => {
@@ -179,21 +224,22 @@ impl std::fmt::Debug for WatchTable {
 }
 
 impl WatchTable {
-    /// Adds a watcher. If it `reports_progress`, it is woken before its last reported position
-    /// leaves the history.
-    pub fn open(&mut self, reports_progress: bool) -> WatcherId {
+    /// Adds a watcher.
+    pub fn open(&mut self, kind: WatcherKind) -> WatcherId {
+        let reports_progress = kind == WatcherKind::Client;
         self.last_id += 1;
         let id = WatcherId(self.last_id);
         self.watchers.insert(id, Watcher::default());
-        self.reporting
-            .extend(reports_progress.then_some((id, false)));
+        if reports_progress {
+            self.reporting.insert(id, false);
+        }
         id
     }
 
     /// Removes a watcher and its watches, and returns its waker.
     pub fn close(&mut self, id: WatcherId) -> Option<Waker> {
         while let Some(number) = self.watchers.get(&id)?.cursors.keys().next() {
-            self.remove((id, *number));
+            self.remove(id.watch(*number));
         }
         self.blocked.remove(&id);
         self.reporting.remove(&id);
@@ -202,7 +248,7 @@ impl WatchTable {
 
     /// Adds a watch of the changes of `keys` after `since`. It is ready until it is
     /// [settled](Self::settle).
-    pub fn add(&mut self, (id, number): WatchId, keys: KeyRange, since: Option<Version>) {
+    pub fn add(&mut self, watch: WatchId, keys: KeyRange, since: Option<Version>) {
         let cursor = Cursor {
             keys,
             since: since.map_or(Index::ZERO, |since| since.index),
@@ -210,54 +256,54 @@ impl WatchTable {
             next: None,
             target: None,
         };
-        if let Some(watcher) = self.watchers.get_mut(&id) {
-            watcher.cursors.insert(number, cursor);
-            watcher.ready.insert(number);
+        if let Some(watcher) = self.watchers.get_mut(&watch.watcher) {
+            watcher.cursors.insert(watch.number, cursor);
+            watcher.ready.insert(watch.number);
         }
     }
 
     /// Replaces the target of a watch, which is then ready until it is [settled](Self::settle). The
     /// target ends with the next [`Reached`](WatchItem::Reached) or [`Lagged`](WatchItem::Lagged).
-    pub fn set_target(&mut self, watch @ (id, number): WatchId, target: Option<Version>) {
+    pub fn set_target(&mut self, watch: WatchId, target: Option<Version>) {
         self.make_ready(watch, self.dispatched.1);
-        let watcher = self.watchers.get_mut(&id);
-        if let Some(cursor) = watcher.and_then(|it| it.cursors.get_mut(&number)) {
+        let watcher = self.watchers.get_mut(&watch.watcher);
+        if let Some(cursor) = watcher.and_then(|it| it.cursors.get_mut(&watch.number)) {
             cursor.target = target;
         }
     }
 
     /// Removes a watch.
-    pub fn remove(&mut self, watch @ (id, number): WatchId) {
+    pub fn remove(&mut self, watch: WatchId) {
         self.make_ready(watch, 0);
-        if let Some(watcher) = self.watchers.get_mut(&id) {
-            watcher.cursors.remove(&number);
-            watcher.ready.remove(&number);
+        if let Some(watcher) = self.watchers.get_mut(&watch.watcher) {
+            watcher.cursors.remove(&watch.number);
+            watcher.ready.remove(&watch.number);
         }
     }
 
     /// Returns the oldest watch of a watcher that is not idle.
     #[must_use]
     pub fn first_ready(&self, id: WatcherId) -> Option<WatchId> {
-        Some((id, *self.watchers.get(&id)?.ready.first()?))
+        Some(id.watch(*self.watchers.get(&id)?.ready.first()?))
     }
 
     /// Returns the next item of a watch, or `None` if the watch is idle afterwards.
     pub fn next(&mut self, watch: WatchId, published: Published<'_>) -> Option<WatchItem> {
-        let watcher = self.watchers.get_mut(&watch.0)?;
-        let cursor = watcher.cursors.get_mut(watcher.ready.get(&watch.1)?)?;
+        let watcher = self.watchers.get_mut(&watch.watcher)?;
+        let cursor = watcher.cursors.get_mut(watcher.ready.get(&watch.number)?)?;
         let item = cursor.take(published);
         self.settle(watch, published);
         item
     }
 
     /// Makes a ready watch idle, unless it has an item.
-    pub fn settle(&mut self, watch @ (id, number): WatchId, published: Published<'_>) {
-        if let Some(watcher) = self.watchers.get_mut(&id)
-            && let Some(cursor) = watcher.cursors.get_mut(&number)
-            && watcher.ready.contains(&number)
+    pub fn settle(&mut self, watch: WatchId, published: Published<'_>) {
+        if let Some(watcher) = self.watchers.get_mut(&watch.watcher)
+            && let Some(cursor) = watcher.cursors.get_mut(&watch.number)
+            && watcher.ready.contains(&watch.number)
             && !cursor.has_item(published)
         {
-            watcher.ready.remove(&number);
+            watcher.ready.remove(&watch.number);
             self.targets
                 .extend(cursor.target.map(|it| (it.index, watch)));
             if let Some(keys) = interval(&cursor.keys) {
@@ -284,7 +330,9 @@ impl WatchTable {
     /// Finds the idle watches that the new entries concern, and returns the wakers to wake. Must be
     /// called whenever the published history or version has changed, and before each eviction.
     #[must_use]
-    pub fn dispatch(&mut self, published @ (history, now): Published<'_>) -> Vec<Waker> {
+    pub fn dispatch(&mut self, published: Published<'_>) -> Vec<Waker> {
+        let history = published.history;
+        let now = published.version;
         let reached = (now.map(|now| now.generation), history.end());
         let (generation, first) = std::mem::replace(&mut self.dispatched, reached);
         if self.watchers.is_empty() {
@@ -308,7 +356,7 @@ impl WatchTable {
             && now.is_some_and(|now| index <= now.index)
         {
             self.make_ready(watch, history.end());
-            woken.insert(watch.0);
+            woken.insert(watch.watcher);
         }
         // A client resumes at another member from its last report, so that member must still have
         // the changes since then.
@@ -326,7 +374,7 @@ impl WatchTable {
     fn settle_all(&mut self, id: WatcherId, published: Published<'_>) {
         let ready = self.watchers.get(&id).map(|it| it.ready.clone());
         for number in ready.unwrap_or_default() {
-            self.settle((id, number), published);
+            self.settle(id.watch(number), published);
         }
     }
 
@@ -340,11 +388,14 @@ impl WatchTable {
             let Some(key) = change.key() else {
                 return self.make_all_ready(number, woken);
             };
-            let point = Interval::new(Cut::At(key.clone(), false), Cut::At(key.clone(), true));
+            let point = Interval::new(
+                Cut::At(key.clone(), KeySide::Below),
+                Cut::At(key.clone(), KeySide::Above),
+            );
             let touched = (self.idle.find_all_overlap(&point).into_iter()).flat_map(|(_, all)| all);
             for watch in Vec::from_iter(touched.copied()) {
                 self.make_ready(watch, number);
-                woken.insert(watch.0);
+                woken.insert(watch.watcher);
             }
         }
     }
@@ -364,10 +415,10 @@ impl WatchTable {
     }
 
     /// Makes an idle watch continue at the entry `next`.
-    fn make_ready(&mut self, watch @ (id, number): WatchId, next: u64) {
-        if let Some(watcher) = self.watchers.get_mut(&id)
-            && let Some(cursor) = watcher.cursors.get_mut(&number)
-            && watcher.ready.insert(number)
+    fn make_ready(&mut self, watch: WatchId, next: u64) {
+        if let Some(watcher) = self.watchers.get_mut(&watch.watcher)
+            && let Some(cursor) = watcher.cursors.get_mut(&watch.number)
+            && watcher.ready.insert(watch.number)
         {
             cursor.next = cursor.next.map(|_| next);
             if let Some(target) = cursor.target {
@@ -407,9 +458,15 @@ mod tests {
 
     impl Replica {
         fn watch(&mut self, keys: KeyRange, since: Option<Version>) -> WatchId {
-            let watch = (self.table.open(false), 0);
+            let watch = self.table.open(WatcherKind::Member).watch(0);
             self.table.add(watch, keys, since);
-            self.table.settle(watch, (&self.history, self.now));
+            self.table.settle(
+                watch,
+                Published {
+                    history: &self.history,
+                    version: self.now,
+                },
+            );
             watch
         }
 
@@ -420,7 +477,10 @@ mod tests {
                 (self.history).push(Index(index), 1, keys.iter().map(change).collect());
             }
             self.now = version(generation, index);
-            drop(self.table.dispatch((&self.history, self.now)));
+            drop(self.table.dispatch(Published {
+                history: &self.history,
+                version: self.now,
+            }));
             self.history.evict();
         }
 
@@ -428,7 +488,15 @@ mod tests {
         /// reached target.
         fn drain(&mut self, watch: WatchId) -> Vec<Option<Vec<u64>>> {
             let key = |change: &AnyChange| *change.key().unwrap().get::<u64>();
-            let items = std::iter::from_fn(|| self.table.next(watch, (&self.history, self.now)));
+            let items = std::iter::from_fn(|| {
+                self.table.next(
+                    watch,
+                    Published {
+                        history: &self.history,
+                        version: self.now,
+                    },
+                )
+            });
             Vec::from_iter(items.map(|item| match item {
                 WatchItem::Changes(_, changes) => Some(changes.iter().map(key).collect()),
                 WatchItem::Lagged(_) => None,
@@ -505,7 +573,7 @@ mod tests {
         replica.table.set_target(watch, version(1, 4));
         assert_eq!(replica.drain(watch), []);
         replica.write(1, 3, &[&[30]]);
-        assert_eq!(replica.table.first_ready(watch.0), None);
+        assert_eq!(replica.table.first_ready(watch.watcher), None);
         replica.write(1, 4, &[]);
         assert_eq!(replica.drain(watch), [Some(vec![])]);
         replica.table.set_target(watch, version(2, 1));
@@ -525,7 +593,6 @@ mod tests {
 
     #[test]
     fn a_write_readies_exactly_the_watches_of_its_key_and_the_others_never_lag() {
-        use std::ops::RangeBounds;
         let bounds = (1..4).flat_map(|key| [Bound::Included(key), Bound::Excluded(key)]);
         let bounds = Vec::from_iter(bounds.chain([Bound::Unbounded]));
         let ranges = (bounds.iter()).flat_map(|start| bounds.iter().map(|end| (*start, *end)));
@@ -539,7 +606,7 @@ mod tests {
             // Each write displaces the previous one from the history.
             replica.write(1, key + 2, &[&[key; 10_000]]);
             for (range, watch) in &watches {
-                let is_ready = replica.table.first_ready(watch.0).is_some();
+                let is_ready = replica.table.first_ready(watch.watcher).is_some();
                 assert_eq!(is_ready, range.contains(&key), "{range:?} after {key}");
                 assert!(!replica.drain(*watch).contains(&None), "{range:?} lags");
             }

@@ -61,6 +61,15 @@ macro_rules! context {
 // This module must be declared after the macro that it uses.
 mod leaving;
 
+/// How soon the other nodes need this node's new entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Urgency {
+    /// Its content has changed.
+    Urgent,
+    /// It only shows that the node is alive.
+    Routine,
+}
+
 /// The state machine that discovers a node's peers and gossips the node's entry to them.
 ///
 /// See [`Machine`], [`Input`] and [`Output`] for how to drive it. Its state is bounded by the
@@ -192,7 +201,8 @@ impl Discovery {
     }
 
     /// Stores this node's new entry in the catalog and schedules its broadcast.
-    fn own_renewed(&mut self, now: Instant, urgent: bool) {
+    fn own_renewed(&mut self, now: Instant, urgency: Urgency) {
+        let urgent = urgency == Urgency::Urgent;
         self.records.put_own(now, self.own.entry().clone());
         self.views.set_local(self.own.address());
         self.publish_at = now.max(self.publish_allowed_at);
@@ -214,7 +224,7 @@ impl Discovery {
     fn announce(&mut self, now: Instant) {
         self.own.renew(self.records.wall(now));
         self.change(CatalogChange::Timestamps);
-        self.own_renewed(now, false);
+        self.own_renewed(now, Urgency::Routine);
         self.publish_due(now);
         self.schedule_announcement(now);
     }
@@ -585,7 +595,7 @@ impl Discovery {
         }
         if self.own.change(self.records.wall(now), change)? {
             self.change(CatalogChange::Content);
-            self.own_renewed(now, true);
+            self.own_renewed(now, Urgency::Urgent);
             self.schedule_announcement(now);
         }
         Ok(())

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use smalti_base::value;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes, EncodedRange};
+use smalti_collections::remote::{
+    CollectionQuery, CollectionReply, ElementTypes, EncodedRange, RowQuery,
+};
 use smalti_collections::{Collection, Key, Row, UndecodableValue, Value};
 use smalti_consensus::Version;
 
@@ -89,19 +91,14 @@ fn row_decoder<C: Collection>()
 }
 
 impl CollectionAccess {
-    /// Reads up to `limit` elements, and converts each with `convert`.
+    /// Reads the elements that `query` selects, and converts each with `convert`.
     pub(super) async fn rows<T>(
         &self,
         mode: ReadMode,
-        (keys, limit, with_values): (EncodedRange, usize, bool),
+        query: RowQuery,
         convert: impl Fn(Row) -> Result<T, QueryError>,
     ) -> Result<Queried<Vec<T>>, QueryError> {
-        let Queried { version, result } = self
-            .query(
-                mode,
-                &CollectionQuery::Rows(keys, limit as u64, with_values),
-            )
-            .await?;
+        let Queried { version, result } = self.query(mode, &CollectionQuery::Rows(query)).await?;
         let rows = result.into_iter().flat_map(|reply| match reply {
             CollectionReply::Rows(rows) => rows,
             _ => Vec::new(),
@@ -127,8 +124,12 @@ impl CollectionAccess {
         limit: usize,
     ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
         let entry = |row: Row| Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?));
-        self.rows(ReadMode::Strong, (encode_keys(range)?, limit, true), entry)
-            .await
+        self.rows(
+            ReadMode::Strong,
+            RowQuery::entries(encode_keys(range)?, limit),
+            entry,
+        )
+        .await
     }
 
     /// Watches the entries of a map or of leases in `range`.
@@ -148,7 +149,7 @@ impl CollectionAccess {
     ) -> impl Future<Output = Result<Option<Bytes>, QueryError>> + Send + use<'_, K> {
         let key = encode(key);
         async move {
-            let rows = self.rows(mode, (only(key?), 1, true), |row| Ok(row.value));
+            let rows = self.rows(mode, RowQuery::entries(only(key?), 1), |row| Ok(row.value));
             Ok(rows.await?.result.pop().flatten())
         }
     }
@@ -219,7 +220,7 @@ impl<C: Collection> Writer<C, Gateway> {
         self.access
             .rows(
                 ReadMode::Strong,
-                (ALL, usize::MAX, true),
+                RowQuery::entries(ALL, usize::MAX),
                 row_decoder::<C>(),
             )
             .await
@@ -313,7 +314,11 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     ) -> Result<Queried<Vec<K>>, QueryError> {
         let key = |row: Row| decode(row.key.as_ref());
         (self.access)
-            .rows(ReadMode::Strong, (encode_keys(range)?, limit, false), key)
+            .rows(
+                ReadMode::Strong,
+                RowQuery::keys(encode_keys(range)?, limit),
+                key,
+            )
             .await
     }
 
@@ -384,7 +389,7 @@ impl<T: Key> Writer<Set<T>, Gateway> {
     {
         let rows = self
             .access
-            .rows(ReadMode::Strong, (only(encode(item)?), 1, false), Ok);
+            .rows(ReadMode::Strong, RowQuery::keys(only(encode(item)?), 1), Ok);
         Ok(!rows.await?.is_empty())
     }
 
@@ -408,7 +413,11 @@ impl<T: Key> Writer<Set<T>, Gateway> {
     ) -> Result<Queried<Vec<T>>, QueryError> {
         let item = |row: Row| decode(row.key.as_ref());
         self.access
-            .rows(ReadMode::Strong, (encode_keys(range)?, limit, false), item)
+            .rows(
+                ReadMode::Strong,
+                RowQuery::keys(encode_keys(range)?, limit),
+                item,
+            )
             .await
     }
 }
@@ -452,7 +461,7 @@ impl<T: Value> Writer<super::Vec<T>, Gateway> {
         self.access
             .rows(
                 ReadMode::Strong,
-                (encode_range(&range)?, usize::MAX, true),
+                RowQuery::entries(encode_range(&range)?, usize::MAX),
                 item,
             )
             .await

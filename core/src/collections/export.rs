@@ -7,9 +7,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::wire;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes};
+use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes, RowQuery};
 use smalti_collections::{
     AnyChange, Collection, FrozenContents, KeyRange, Row, WatchId, WatchItem, WatcherId,
+    WatcherKind,
 };
 use smalti_consensus::clients::MESSAGE_LEN_MAX;
 use smalti_consensus::clients::WindowGrowth;
@@ -107,7 +108,9 @@ impl ClientService for CollectionService {
         let shared = self.shared.upgrade()?;
         Some(Box::new(GatewayWatches {
             types: self.types.clone(),
-            id: shared.snapshot.with_watches(|table, _| table.open(true)),
+            id: shared
+                .snapshot
+                .with_watches(|table, _| table.open(WatcherKind::Client)),
             shared,
             is_progress_due: false,
         }))
@@ -145,7 +148,11 @@ impl CollectionService {
                 contents.count(self.types.keys(keys)?) as u64,
             )),
             CollectionQuery::Key(keys) => Some(CollectionReply::Key(self.types.encode_key(keys)?)),
-            CollectionQuery::Rows(keys, limit, with_values) => {
+            CollectionQuery::Rows(RowQuery {
+                keys,
+                limit,
+                with_values,
+            }) => {
                 let mut changes = limited(&contents, self.types.keys(keys)?, *limit);
                 let part = next_rows(&mut changes, *with_values);
                 changes.next().is_none().then_some(part)
@@ -161,7 +168,12 @@ impl CollectionService {
     }
 
     async fn answer(&self, query: CollectionQuery, read: &mut ReadContext<'_>) -> ServiceResult {
-        if let CollectionQuery::Rows(keys, limit, with_values) = query {
+        if let CollectionQuery::Rows(RowQuery {
+            keys,
+            limit,
+            with_values,
+        }) = query
+        {
             let _turn = read.turn().await;
             let (contents, version) = self.shared()?.snapshot.current();
             let mut changes = limited(&contents, self.types.keys(&keys)?, limit).peekable();
@@ -261,24 +273,26 @@ impl GatewayWatches {
         if !part.is_empty() {
             answer.parts.push(encode(&CollectionReply::Changes(part)));
         }
-        self.remove(watch.1);
-        WatchEvent::Answer(watch.1, answer)
+        self.remove(watch.number);
+        WatchEvent::Answer(watch.number, answer)
     }
 }
 
 impl ClientWatches for GatewayWatches {
     fn add(&mut self, id: u64, keys: &[u8], since: Option<Version>) -> Result<(), ServiceError> {
         let keys = self.types.keys(&wire::decode(keys)?)?;
-        self.shared.snapshot.add_watch((self.id, id), keys, since);
+        self.shared
+            .snapshot
+            .add_watch(self.id.watch(id), keys, since);
         Ok(())
     }
 
     fn set_target(&mut self, id: u64, target: Version) {
-        (self.shared.snapshot).set_watch_target((self.id, id), Some(target));
+        (self.shared.snapshot).set_watch_target(self.id.watch(id), Some(target));
     }
 
     fn remove(&mut self, id: u64) {
-        (self.shared.snapshot).with_watches(|table, _| table.remove((self.id, id)));
+        (self.shared.snapshot).with_watches(|table, _| table.remove(self.id.watch(id)));
     }
 
     fn request_progress(&mut self) {
@@ -295,8 +309,10 @@ impl ClientWatches for GatewayWatches {
                         return Ok((watch, item));
                     }
                 }
-                progress =
-                    (published.changes.1).filter(|_| std::mem::take(&mut self.is_progress_due));
+                progress = published
+                    .changes
+                    .version
+                    .filter(|_| std::mem::take(&mut self.is_progress_due));
             }
             Err(table.wait(self.id, cx.waker()))
         });

@@ -15,7 +15,7 @@ use smalti_consensus::{
 };
 
 use super::error::incompatible_key;
-use super::shared_snapshot::SharedSnapshot;
+use super::shared_snapshot::{Readers, SharedSnapshot};
 use super::view::ErasedView;
 use crate::groups::{CommandCodec, push_output, push_refusal};
 
@@ -82,11 +82,11 @@ impl CollectionMember {
     /// Takes the state machine from the shared snapshot if necessary, and passes it to `change`.
     fn change<R>(
         &mut self,
-        leave_view: bool,
+        readers: Readers,
         change: impl FnOnce(&mut CollectionMachine) -> R,
     ) -> R {
         let machine = self.machine.get_mut().ignore_poison();
-        let machine = machine.get_or_insert_with(|| self.shared.snapshot.take(leave_view));
+        let machine = machine.get_or_insert_with(|| self.shared.snapshot.take(readers));
         let result = change(machine);
         self.undecodable_values = machine.undecodable_values();
         self.highest_required_version = machine.highest_required_version();
@@ -145,9 +145,11 @@ impl ReplicatedState for CollectionMember {
                 push_refusal(outputs);
                 continue;
             };
-            let response = self.change(bytes.len() >= LONG_COMMAND, |machine| {
-                machine.apply(context, &command)
-            });
+            let readers = match bytes.len() >= LONG_COMMAND {
+                true => Readers::UseView,
+                false => Readers::Wait,
+            };
+            let response = self.change(readers, |machine| machine.apply(context, &command));
             if matches!(response.outcome, Outcome::Unordered) {
                 tracing::debug!(
                     index = context.index.0,
@@ -159,7 +161,7 @@ impl ReplicatedState for CollectionMember {
     }
 
     fn on_timer(&mut self, context: ApplyContext, _id: u64) {
-        self.change(false, |machine| machine.expire(context));
+        self.change(Readers::Wait, |machine| machine.expire(context));
     }
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
@@ -168,7 +170,7 @@ impl ReplicatedState for CollectionMember {
 
     fn set_cache_limit(&mut self, bytes: u64) {
         let bytes = bytes.try_into().unwrap_or(usize::MAX);
-        self.change(false, |machine| machine.limit_history(bytes));
+        self.change(Readers::Wait, |machine| machine.limit_history(bytes));
     }
 
     fn size_hint(&self) -> usize {
@@ -184,7 +186,7 @@ impl ReplicatedState for CollectionMember {
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
-        self.change(true, |machine| machine.restore(chunks))
+        self.change(Readers::UseView, |machine| machine.restore(chunks))
     }
 
     fn restore_backup(
@@ -192,7 +194,7 @@ impl ReplicatedState for CollectionMember {
         _context: ApplyContext,
         chunks: &[Bytes],
     ) -> Result<(), RestoreError> {
-        self.change(true, |machine| {
+        self.change(Readers::UseView, |machine| {
             machine.restore_backup(ChunkReader::new(chunks))
         })
     }

@@ -118,10 +118,11 @@ impl CollectionType {
     /// Joins the group of a collection of this type as a host, without a handle.
     pub(crate) async fn host(
         self,
-        (id, group): (StoreId, GroupBuilder<NoOp>),
+        id: StoreId,
+        group: GroupBuilder<NoOp>,
         config: &CollectionConfig,
     ) -> Result<(), Error> {
-        self.join((id, group), &self.new_state(), config, false)
+        self.join(id, group, &self.new_state(), config, false)
             .await
             .map(drop)
     }
@@ -175,7 +176,8 @@ impl CollectionType {
     /// is another one if the member was already running.
     async fn join(
         self,
-        (id, group): (StoreId, GroupBuilder<NoOp>),
+        id: StoreId,
+        group: GroupBuilder<NoOp>,
         shared: &Arc<MemberShared>,
         config: &CollectionConfig,
         is_reader: bool,
@@ -232,10 +234,7 @@ impl OpenCollection {
             checked.await.ok_or_else(shutting_down)??;
         }
         let shared = collection.new_state();
-        match collection
-            .join((id, group), &shared, &config, !writes)
-            .await
-        {
+        match collection.join(id, group, &shared, &config, !writes).await {
             Ok((group, access, shared)) => Ok(Self {
                 id,
                 access: CollectionAccess::new(access, config.version, Some(shared.clone())),

@@ -23,7 +23,7 @@ roles!(
 );
 
 /// Clones a borrowed entry.
-fn owned<P: Clone, K: Clone, V: Clone>((priority, key, value): (&P, &K, &V)) -> (P, K, V) {
+fn owned<P: Clone, K: Clone, V: Clone>(priority: &P, key: &K, value: &V) -> (P, K, V) {
     (priority.clone(), key.clone(), value.clone())
 }
 

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, EncodedRange, EncodedWrite};
+use smalti_collections::remote::{
+    CollectionQuery, CollectionReply, EncodedRange, EncodedWrite, RowQuery,
+};
 use smalti_collections::reply::{Layout, WasPresent};
 use smalti_collections::{Operations, Row};
 use smalti_consensus::Version;
@@ -63,15 +65,8 @@ impl RawClient {
     ///
     /// # Errors
     /// [`QueryError::Unreachable`] if no member answers in time.
-    pub async fn rows(
-        &self,
-        keys: EncodedRange,
-        limit: usize,
-        with_values: bool,
-    ) -> Result<Queried<Vec<Row>>, QueryError> {
-        self.access
-            .rows(ReadMode::Strong, (keys, limit, with_values), Ok)
-            .await
+    pub async fn rows(&self, query: RowQuery) -> Result<Queried<Vec<Row>>, QueryError> {
+        self.access.rows(ReadMode::Strong, query, Ok).await
     }
 
     /// Returns the number of elements in `keys`.

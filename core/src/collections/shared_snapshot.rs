@@ -22,6 +22,15 @@ use smalti_consensus::Version;
 use super::view::ErasedView;
 use crate::watch;
 
+/// What the first reader does while the member holds the state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Readers {
+    /// It uses a view that was created beforehand, because the command may be long.
+    UseView,
+    /// It waits, which saves the cost of a view.
+    Wait,
+}
+
 /// The published contents of a collection, shared by all handles on a node.
 pub(super) struct SharedSnapshot {
     state: Mutex<PublishedState>,
@@ -95,12 +104,9 @@ impl SharedSnapshot {
 
     /// Takes the state machine in order to apply commands. Reads see the previous contents until
     /// the next publication.
-    ///
-    /// If `leave_view` is set, a view is created first, so that reads do not block during a long
-    /// command.
-    pub(super) fn take(&self, leave_view: bool) -> Box<CollectionMachine> {
+    pub(super) fn take(&self, readers: Readers) -> Box<CollectionMachine> {
         let mut state = self.lock();
-        if leave_view {
+        if readers == Readers::UseView {
             state.view();
         }
         let machine = state.machine.take();
@@ -110,7 +116,7 @@ impl SharedSnapshot {
     /// Takes the state machine for a background job, and leaves a view and the history. Jobs can
     /// follow each other without a pause, so readers must not have to wait for the state machine.
     pub(super) fn take_for_job(&self) -> Box<CollectionMachine> {
-        let machine = self.take(true);
+        let machine = self.take(Readers::UseView);
         self.lock().history = Some(machine.history().clone());
         machine
     }
@@ -131,7 +137,10 @@ impl SharedSnapshot {
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
         let previous = (state.view.take(), state.history.take());
-        let woken = state.watches.dispatch((machine.history(), version));
+        let woken = state.watches.dispatch(Published {
+            history: machine.history(),
+            version,
+        });
         let evicted = machine.evict_history();
         state.machine = Some(machine);
         self.release(state);
@@ -251,7 +260,7 @@ impl SharedSnapshot {
         };
         let history = history.filter(|_| state.deleted.is_none());
         let published = history.map(|history| PublishedHistory {
-            changes: (history, version),
+            changes: Published { history, version },
             is_hidden: state.is_hidden,
             view: &view,
         });
@@ -303,7 +312,9 @@ impl PublishedState {
             self.view.iter_mut().for_each(|view| view.version = version);
         }
         let history = self.machine.as_ref().map(|machine| machine.history());
-        history.map_or_else(Vec::new, |it| self.watches.dispatch((it, version)))
+        history.map_or_else(Vec::new, |history| {
+            self.watches.dispatch(Published { history, version })
+        })
     }
 
     /// Returns the view, creating it if necessary. Returns `None` if the member holds the state
@@ -367,7 +378,7 @@ mod tests {
     /// Creates a shared snapshot of a map to which key 1 was written at index 1.
     fn shared_snapshot() -> SharedSnapshot {
         let snapshot = SharedSnapshot::new(CollectionMachine::new::<Numbers>());
-        let mut machine = snapshot.take(false);
+        let mut machine = snapshot.take(Readers::Wait);
         insert(&mut machine, 1, 1, 10);
         snapshot.publish(machine, version(1));
         snapshot
@@ -382,7 +393,7 @@ mod tests {
     fn existing_view_is_served_until_the_next_publication() {
         let snapshot = shared_snapshot();
         assert_eq!(values(&snapshot.view()), [10]);
-        let mut machine = snapshot.take(false);
+        let mut machine = snapshot.take(Readers::Wait);
         insert(&mut machine, 2, 2, 20);
         let during = snapshot.view();
         assert_eq!((values(&during), during.version), (vec![10], version(1)));
@@ -400,7 +411,7 @@ mod tests {
         let snapshot = SharedSnapshot::new(CollectionMachine::new::<Numbers>());
         snapshot.advance_version(version(1));
         assert_eq!(snapshot.view().version, None, "nothing was written");
-        let mut machine = snapshot.take(false);
+        let mut machine = snapshot.take(Readers::Wait);
         insert(&mut machine, 2, 1, 10);
         snapshot.publish(machine, version(2));
         let before = snapshot.view();
@@ -419,7 +430,7 @@ mod tests {
     #[test]
     fn first_read_during_apply_waits_for_the_result() {
         let snapshot = shared_snapshot();
-        let mut machine = snapshot.take(false);
+        let mut machine = snapshot.take(Readers::Wait);
         assert_eq!(snapshot.version(), version(1));
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| values(&snapshot.view()));
@@ -436,16 +447,16 @@ mod tests {
     #[test]
     fn take_can_leave_a_view_for_readers() {
         let snapshot = shared_snapshot();
-        let machine = snapshot.take(true);
+        let machine = snapshot.take(Readers::UseView);
         assert_eq!(values(&snapshot.view()), [10]);
         snapshot.publish(machine, version(2));
     }
 
     #[test]
     fn reads_after_a_failure_use_the_existing_view_or_the_latest_contents() {
-        for (has_view, expected) in [(true, vec![10]), (false, vec![10, 20])] {
+        for (readers, expected) in [(Readers::UseView, vec![10]), (Readers::Wait, vec![10, 20])] {
             let snapshot = shared_snapshot();
-            let mut machine = snapshot.take(has_view);
+            let mut machine = snapshot.take(readers);
             insert(&mut machine, 2, 2, 20);
             std::thread::scope(|scope| {
                 let reader = scope.spawn(|| values(&snapshot.view()));
@@ -454,7 +465,10 @@ mod tests {
             });
             let left = snapshot.view();
             assert_eq!((values(&left), left.version), (expected, version(1)));
-            assert_eq!(snapshot.with_machine(|_, _| ()).is_none(), has_view);
+            assert_eq!(
+                snapshot.with_machine(|_, _| ()).is_none(),
+                readers == Readers::UseView
+            );
         }
     }
 
@@ -463,7 +477,7 @@ mod tests {
         type Contents = Map<u64, Counted>;
         let snapshot = SharedSnapshot::new(CollectionMachine::new::<Contents>());
         let write = |index: u64| {
-            let mut machine = snapshot.take(false);
+            let mut machine = snapshot.take(Readers::Wait);
             insert_any(&mut machine, index, index % 100, Counted(index));
             snapshot.publish(machine, version(index));
         };

@@ -12,8 +12,8 @@ use futures_core::Stream;
 use futures_util::FutureExt;
 use smalti_base::time::Duration;
 use smalti_base::wire;
-use smalti_collections::remote::{CollectionReply, EncodedRange};
-use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem};
+use smalti_collections::remote::{CollectionReply, EncodedRange, RowQuery};
+use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem, WatcherKind};
 use smalti_consensus::Version;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -313,10 +313,10 @@ impl MemberWatch {
         keys: KeyRange,
         since: Option<Version>,
     ) -> Self {
-        let id = (
-            shared.snapshot.with_watches(|table, _| table.open(false)),
-            0,
-        );
+        let watcher = shared
+            .snapshot
+            .with_watches(|table, _| table.open(WatcherKind::Member));
+        let id = watcher.watch(0);
         shared.snapshot.add_watch(id, keys.clone(), since);
         let stop = status.stop_waiter();
         Self {
@@ -343,7 +343,7 @@ impl MemberWatch {
                     WatchItem::Reached(_) => None,
                 })
             });
-            next.ok_or_else(|| table.wait(self.id.0, cx.waker()))
+            next.ok_or_else(|| table.wait(self.id.watcher, cx.waker()))
         });
         let Ok(next) = next else {
             return stopped.map_or(Poll::Pending, |it| {
@@ -364,7 +364,7 @@ impl MemberWatch {
 
 impl Drop for MemberWatch {
     fn drop(&mut self) {
-        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id.0)));
+        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id.watcher)));
     }
 }
 
@@ -498,7 +498,11 @@ async fn reload_in_task(
 async fn reload(access: &CollectionAccess, keys: EncodedRange) -> WatchedRows {
     loop {
         match access
-            .rows(ReadMode::Strong, (keys.clone(), usize::MAX, true), Ok)
+            .rows(
+                ReadMode::Strong,
+                RowQuery::entries(keys.clone(), usize::MAX),
+                Ok,
+            )
             .await
         {
             Ok(rows) => {

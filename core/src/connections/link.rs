@@ -71,7 +71,8 @@ pub(crate) struct Link<P: Protocol> {
 }
 
 impl<P: Protocol> Link<P> {
-    pub(crate) fn new(guard: ConnectionGuard, (send, recv): BiStream) -> Self {
+    pub(crate) fn new(guard: ConnectionGuard, stream: BiStream) -> Self {
+        let (send, recv) = stream;
         let guard = Arc::new(guard);
         Self {
             sender: LinkSender {

@@ -35,9 +35,10 @@ where
     let owner = tasks.clone();
     owner.spawn("renew a ticket", async move {
         let runtime = tasks.runtime().clone();
-        let start = (runtime.now(), runtime.wall());
+        let start = runtime.now();
+        let start_wall = runtime.wall();
         while let Expiration::At(expires) = ticket.expires {
-            renewal_due(&tasks, start, expires).await;
+            renewal_due(&tasks, start, start_wall, expires).await;
             let mut pause = RETRY_FIRST;
             loop {
                 if !discovery.ticket_store().holds(&ticket) {
@@ -102,15 +103,15 @@ async fn renew<E: fmt::Display>(
 ///
 /// Neither clock is sufficient alone. The monotonic clock stops while the machine is suspended, and
 /// the wall clock can be set back. `start` is an earlier reading of both clocks.
-async fn renewal_due(tasks: &Tasks, start: (Instant, WallTime), expires: WallTime) {
+async fn renewal_due(tasks: &Tasks, start: Instant, start_wall: WallTime, expires: WallTime) {
     let runtime = tasks.runtime();
     let now = runtime.now();
     let wall = runtime.wall();
     // If the wall clock was set back, it overstates the remaining lifetime. So compute a second
-    // wall time, by adding the elapsed monotonic time to `start`, and use the later of the two.
+    // wall time, by adding the elapsed monotonic time to `start_wall`, and use the later one.
     // Ignore this extrapolated time if it is past the expiry. If the clock was ahead at `start` and
     // has since been corrected, every new ticket would otherwise appear to have expired.
-    let extrapolated = Some(start.1 + now.since(start.0)).filter(|it| *it < expires);
+    let extrapolated = Some(start_wall + now.since(start)).filter(|it| *it < expires);
     let lifetime = expires.since(extrapolated.map_or(wall, |it| it.max(wall)));
     // The lower bound prevents a busy loop.
     let delay = lifetime.max(RETRY_FIRST) * 2 / 3;

@@ -16,8 +16,10 @@ use crate::runtime::StreamError;
 pub(super) enum HandlerResponse {
     /// The handler refused the call without starting the function.
     Refused(CallRefusal),
-    /// A reply, and whether more may follow.
-    Reply(Bytes, bool),
+    Reply {
+        payload: Bytes,
+        is_last: bool,
+    },
     /// The application's error, after which nothing follows.
     Failed(Bytes),
     /// No more replies follow.
@@ -32,8 +34,14 @@ impl HandlerResponse {
     fn new(response: Response, payload: Bytes) -> Result<Self, Failure> {
         Ok(match response {
             Response::Refused(refusal) => Self::Refused(refusal),
-            Response::Item => Self::Reply(payload, true),
-            Response::Last => Self::Reply(payload, false),
+            Response::Item => Self::Reply {
+                payload,
+                is_last: false,
+            },
+            Response::Last => Self::Reply {
+                payload,
+                is_last: true,
+            },
             Response::Failed => Self::Failed(payload),
             Response::End => Self::End,
             Response::NoReply => Self::NoReply,

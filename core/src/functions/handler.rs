@@ -254,7 +254,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         } = self;
         let gate = functions.0.gates.open(function.label(), validators);
         let erased = ErasedFunction::new(&functions.0.tasks, kind, run);
-        let server = FunctionServer::new(&functions, (function, erased), limits, gate);
+        let server = FunctionServer::new(&functions, function, erased, limits, gate);
         let counters = server.counters.clone();
         let generation = functions.register(function, server)?;
         Ok(Handler {

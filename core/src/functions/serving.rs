@@ -130,8 +130,13 @@ pub(super) enum Admitted {
     NotYet(Instant, Option<Permit>),
 }
 
-/// The caller of a call, and the version of its tickets when it sent the call.
-type Credentials = (PeerId, Option<EntryVersion>);
+/// The identity with which a call is authorized.
+#[derive(Clone, Copy)]
+struct CallCredentials {
+    caller: PeerId,
+    /// The version of the caller's tickets when it sent the call.
+    tickets: Option<EntryVersion>,
+}
 
 /// The state of a served function.
 pub(super) struct FunctionServer {
@@ -148,7 +153,8 @@ pub(super) struct FunctionServer {
 impl FunctionServer {
     pub(super) fn new(
         Functions(shared): &Functions,
-        (id, function): (FunctionId, ErasedFunction),
+        id: FunctionId,
+        function: ErasedFunction,
         limits: HandlerLimits,
         gate: Option<Gate>,
     ) -> Arc<Self> {
@@ -190,7 +196,10 @@ impl FunctionServer {
 
     /// Serves one call to completion.
     pub(super) async fn serve(self: Arc<Self>, incoming: IncomingCall, mut responder: Responder) {
-        let credentials = (incoming.caller, incoming.call.tickets);
+        let credentials = CallCredentials {
+            caller: incoming.caller,
+            tickets: incoming.call.tickets,
+        };
         let (start, context, slot) = match self.prepare(incoming, &mut responder).await {
             Ok(prepared) => prepared,
             Err(Some(refusal)) => {
@@ -207,7 +216,7 @@ impl FunctionServer {
             inflight: Some(self.counters.start(self.id)),
         };
         let delivery = crate::select! {
-            delivery = self.deliver(&mut running, (&mut responder, &slot), credentials) => delivery,
+            delivery = self.deliver(&mut running, &mut responder, &slot, credentials) => delivery,
             state = slot.leaves(&[CallState::Running]) => {
                 if state == CallState::Evicted {
                     responder.interrupt(Response::ReplyTooSlow, CloseCode::CALL_TOO_SLOW);
@@ -300,7 +309,10 @@ impl FunctionServer {
         ))
     }
 
-    async fn authorize(&self, (caller, tickets): Credentials) -> Result<(), CallRefusal> {
+    async fn authorize(
+        &self,
+        CallCredentials { caller, tickets }: CallCredentials,
+    ) -> Result<(), CallRefusal> {
         let Some(gate) = &self.gate else {
             return Ok(());
         };
@@ -323,11 +335,12 @@ impl FunctionServer {
     /// caller receive replies long after its ticket has expired.
     async fn while_authorized<T>(
         &self,
-        credentials: Credentials,
+        credentials: CallCredentials,
         mut future: Pin<&mut impl Future<Output = T>>,
     ) -> Option<T> {
         loop {
-            let output = while_admitted(self.gate.as_ref(), &credentials.0, future.as_mut()).await;
+            let output =
+                while_admitted(self.gate.as_ref(), &credentials.caller, future.as_mut()).await;
             if output.is_some() {
                 return output;
             }
@@ -343,8 +356,9 @@ impl FunctionServer {
     async fn deliver(
         &self,
         running: &mut RunningCall<'_>,
-        (responder, slot): (&mut Responder, &CallSlot),
-        credentials: Credentials,
+        responder: &mut Responder,
+        slot: &CallSlot,
+        credentials: CallCredentials,
     ) -> Result<bool, Panic> {
         let delivery = async {
             while running.inflight.is_some() {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::time::Duration;
-pub use smalti_collections::remote::EncodedRange;
+pub use smalti_collections::remote::{EncodedRange, RowQuery};
 pub use smalti_collections::{ChangeKind, Row};
 
 use crate::admin::GroupReport;

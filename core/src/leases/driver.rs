@@ -33,7 +33,8 @@ impl SessionTasks {
     /// Starts the task for the leases `id`. The task ends when the returned handle is dropped.
     pub(super) fn start_leases(
         &self,
-        (id, table): (StoreId, Arc<CollectionAccess>),
+        id: StoreId,
+        table: Arc<CollectionAccess>,
         settings: Settings,
         in_use: Option<ClosingGuard>,
     ) -> Arc<LeaseTaskHandle> {

@@ -31,6 +31,15 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 /// The delay after which a request that could not be committed is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// What a request does if its key is held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IfHeld {
+    /// It waits in the queue of the key.
+    Wait,
+    /// It returns without a lease.
+    Return,
+}
+
 /// A set of keys, each of which is held by at most one node at a time. See the [module](super).
 ///
 /// Clones share their state. The set is closed when the last clone and the last lease have been
@@ -77,8 +86,9 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
             let tasks = builder.network.session_tasks();
             let settings = builder.settings();
             let table = builder.table().writer().await?;
-            let access = (builder.id, table.access.clone());
-            let start = |in_use| tasks.start_leases(access, settings, Some(in_use));
+            let start = |in_use| {
+                tasks.start_leases(builder.id, table.access.clone(), settings, Some(in_use))
+            };
             let task = table.group().wrapper(start);
             if task.settings != settings {
                 let describe = |Settings { ttl, min_token, .. }| {
@@ -111,7 +121,7 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
             Ok(Leases {
                 inner: Arc::new(Gateway::clone(&table)),
                 replica: None,
-                task: tasks.start_leases((builder.id, access), builder.settings(), None),
+                task: tasks.start_leases(builder.id, access, builder.settings(), None),
             })
         })
     }
@@ -179,7 +189,7 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     pub async fn acquire(&self, key: K, value: V) -> Result<Lease<K, V>, Error> {
         let access = &self.task.table.access;
         let lease = loop {
-            match self.request(key.clone(), value.clone(), true).await {
+            match self.request(key.clone(), value.clone(), IfHeld::Wait).await {
                 Err(error) if error.is_retryable() => {
                     let tasks = &access.commands.tasks;
                     let leases = &access.commands.name;
@@ -217,7 +227,7 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// # Ok(()) }
     /// ```
     pub async fn try_acquire(&self, key: K, value: V) -> Result<Option<Lease<K, V>>, Error> {
-        self.request(key, value, false).await
+        self.request(key, value, IfHeld::Return).await
     }
 
     /// Returns a [`Watch`] of the holders after the version `since`, or from the beginning if
@@ -268,8 +278,9 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         &self,
         key: K,
         value: V,
-        may_wait: bool,
+        if_held: IfHeld,
     ) -> Result<Option<Lease<K, V>>, Error> {
+        let may_wait = if_held == IfHeld::Wait;
         let any_key = AnyKey::new(key.clone());
         let value = AnyValue::new(value);
         let granted = self.task.acquire(any_key, value, may_wait).await?;

@@ -74,10 +74,10 @@ impl<T: 'static> Replicated for Log<T> {
             let group = config.group(network.groups(), LOG_KIND, builder.id)?;
             let joined = join(network.groups(), group, &config, retention).await?;
             if is_online {
-                catch_up(&joined.0, retention).await?;
+                catch_up(&joined.group, retention).await?;
             }
             let member = LogAccess::member(network, &joined, config.version);
-            Ok(Self::with(joined.0.share(true), member))
+            Ok(Self::with(joined.group.share(true), member))
         })
     }
 

@@ -67,8 +67,7 @@ pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSende
         }
         if copying.is_none() && is_online && has_uncopied {
             copying = Some(Box::pin(copy_dead_letters(
-                (&groups, &log, commands),
-                is_leader,
+                &groups, &log, commands, is_leader,
             )));
         }
         // Each append changes the status, so a log without work does not watch it.
@@ -85,8 +84,12 @@ pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSende
 }
 
 /// Copies dead letters into the replicated state.
-async fn copy_dead_letters(member: (&Groups, &ExportedLog, &CommandSender), is_leader: bool) {
-    let (groups, log, commands) = member;
+async fn copy_dead_letters(
+    groups: &Groups,
+    log: &ExportedLog,
+    commands: &CommandSender,
+    is_leader: bool,
+) {
     // The leader waits briefly too, so that one command copies the dead letters of a burst.
     groups
         .sleep(
@@ -106,7 +109,7 @@ async fn copy_dead_letters(member: (&Groups, &ExportedLog, &CommandSender), is_l
         let tasks = groups.tasks();
         let name = &commands.name;
         warn_limited!(tasks, log = %name, ?consumer_group, "messages became dead letters");
-        if let Err(error) = run_chore(member, &consumer_group, chore).await {
+        if let Err(error) = run_chore(groups, log, commands, &consumer_group, chore).await {
             warn_limited!(tasks, log = %name, %error, "failed to copy a dead letter; retrying");
             return groups.sleep(10 * CHORE_PAUSE, "chore of a log").await;
         }
@@ -115,7 +118,9 @@ async fn copy_dead_letters(member: (&Groups, &ExportedLog, &CommandSender), is_l
 
 /// Reads the first messages of a chore, and submits them.
 pub(super) async fn run_chore(
-    (groups, log, commands): (&Groups, &ExportedLog, &CommandSender),
+    groups: &Groups,
+    log: &ExportedLog,
+    commands: &CommandSender,
     name: &str,
     chore: LogChore,
 ) -> Result<(), LogError> {

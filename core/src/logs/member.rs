@@ -45,6 +45,13 @@ pub(super) struct LogAccess {
     version: u32,
 }
 
+/// A log that this node has joined as a member.
+pub(crate) struct JoinedLog {
+    pub(super) group: Group,
+    access: GroupAccess,
+    log: ExportedLog,
+}
+
 /// Returns the empty replica of a log.
 pub(crate) fn replica(groups: &Groups, config: &CollectionConfig) -> LocalReplica {
     let machine = LogMachine::new(config.consensus(groups.default_config()));
@@ -64,7 +71,7 @@ pub(crate) async fn join(
     group: GroupBuilder<NoOp>,
     config: &CollectionConfig,
     retention: Retention,
-) -> Result<(Group, GroupAccess, ExportedLog), Error> {
+) -> Result<JoinedLog, Error> {
     let replica = replica(groups, config);
     let group = group.with_retention(retention).join_with(replica).await?;
     let log = ExportedLog {
@@ -82,7 +89,7 @@ pub(crate) async fn join(
     }
     let service = LogService::new(log.clone(), group.background_commands());
     let access = GroupAccess::member(&group, Arc::new(service));
-    Ok((group, access, log))
+    Ok(JoinedLog { group, access, log })
 }
 
 /// Waits until a member has caught up, and warns if the log has other limits than `retention`.
@@ -122,7 +129,7 @@ pub(super) async fn execute(
 impl LogAccess {
     pub(super) fn member(
         network: &Network,
-        (group, access, log): &(Group, GroupAccess, ExportedLog),
+        JoinedLog { group, access, log }: &JoinedLog,
         version: u32,
     ) -> Self {
         Self {

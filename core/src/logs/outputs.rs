@@ -230,7 +230,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             position.set(key, to_producer_position(start));
         }
         let streams = groups.streams();
-        let (consumer, feed) = streams.feed((stream, &name), position, self.skips_undecodable);
+        let (consumer, feed) = streams.feed(stream, &name, position, self.skips_undecodable);
         if feed.close.is_cancelled() {
             return Err(shutting_down().into());
         }

@@ -132,7 +132,7 @@ impl LogService {
             }
             LogQuery::Messages(offsets) => self.send_messages(&offsets, read).await,
             LogQuery::Available(claimant, queues) => {
-                let available = self.wait_for_messages((claimant, &queues), read).await?;
+                let available = self.wait_for_messages(claimant, &queues, read).await?;
                 read.send(|| available).await
             }
         }
@@ -171,7 +171,8 @@ impl LogService {
 
     async fn wait_for_messages(
         &self,
-        (claimant, queues): (Claimant, &BTreeMap<QueueName, u32>),
+        claimant: Claimant,
+        queues: &BTreeMap<QueueName, u32>,
         read: &ReadContext<'_>,
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
@@ -182,7 +183,7 @@ impl LogService {
             let mut result = Vec::new();
             for ((name, queue), batch) in queues {
                 let state = self.log.shared.state();
-                let available = state.available((name, *queue), claimant, end);
+                let available = state.available(name, *queue, claimant, end);
                 // Liveness: the next message of a busy key must not hide the other keys from a
                 // worker that has room for more.
                 let is_starved = *queue == Queue::Messages && available < Some(u64::from(*batch));
@@ -216,7 +217,7 @@ impl LogService {
         let admissions = self.admissions.clone();
         admissions.send_modify(|all| all.extend([name.clone()]));
         groups.tasks().spawn("admit a backlog", async move {
-            if let Err(error) = run_chore((&node, &log, &commands), &name, chore).await {
+            if let Err(error) = run_chore(&node, &log, &commands, &name, chore).await {
                 let log = &commands.name;
                 warn_limited!(node.tasks(), %log, %error, "failed to read the keys of messages; retrying");
                 node.sleep(CHORE_PAUSE, "chore of a log").await;

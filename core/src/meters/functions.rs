@@ -61,7 +61,8 @@ pub(crate) type FunctionMeters = Meters<(FunctionId, FunctionRole), FunctionCoun
 
 impl FunctionMetrics {
     pub(crate) fn new(
-        (function, served): (FunctionId, FunctionRole),
+        function: FunctionId,
+        served: FunctionRole,
         name: Arc<str>,
         counters: &FunctionCounters,
     ) -> Self {

@@ -113,7 +113,8 @@ impl StreamCounters {
 
 impl StreamMetrics {
     pub(crate) fn new(
-        (stream, direction): (StreamId, Direction),
+        stream: StreamId,
+        direction: Direction,
         name: Arc<str>,
         counters: &StreamCounters,
     ) -> Self {

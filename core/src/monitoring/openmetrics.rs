@@ -430,7 +430,9 @@ struct MetricsWriter<'a, 'b>(&'a mut DescriptorEncoder<'b>);
 impl MetricsWriter<'_, '_> {
     fn each<'l, T, const N: usize>(
         &mut self,
-        (name, help, unit): (&str, &str, Option<&Unit>),
+        name: &str,
+        help: &str,
+        unit: Option<&Unit>,
         kind: MetricType,
         values: impl IntoIterator<Item = (Labels<'l, N>, T)>,
         write: impl Fn(&mut MetricEncoder<'_>, T) -> fmt::Result,
@@ -463,7 +465,7 @@ impl MetricsWriter<'_, '_> {
         values: impl IntoIterator<Item = (Labels<'l, N>, u64)>,
     ) -> fmt::Result {
         let write = |metric: &mut MetricEncoder<'_>, value| metric.encode_gauge(&value);
-        self.each((name, help, None), MetricType::Gauge, values, write)
+        self.each(name, help, None, MetricType::Gauge, values, write)
     }
 
     fn counter<'l, const N: usize>(
@@ -476,7 +478,7 @@ impl MetricsWriter<'_, '_> {
         let write = |metric: &mut MetricEncoder<'_>, value| {
             metric.encode_counter::<Labels<'static, 0>, u64, u64>(&value, None)
         };
-        self.each((name, help, unit), MetricType::Counter, values, write)
+        self.each(name, help, unit, MetricType::Counter, values, write)
     }
 
     fn histogram<'l, 'd, const N: usize>(
@@ -495,7 +497,7 @@ impl MetricsWriter<'_, '_> {
             metric.encode_histogram::<Labels<'static, 0>>(sum, count, &buckets, None)
         };
         let unit = Some(&Unit::Seconds);
-        self.each((name, help, unit), MetricType::Histogram, values, write)
+        self.each(name, help, unit, MetricType::Histogram, values, write)
     }
 }
 

@@ -389,7 +389,7 @@ impl GroupHost {
         let group = self.builder(name)?;
         let config = &self.config;
         match self.contents {
-            HostedType::Collection(collection) => collection.host((id, group), config).await,
+            HostedType::Collection(collection) => collection.host(id, group, config).await,
             HostedType::Log(retention) => {
                 let joined = crate::logs::join(&self.groups, group, config, retention);
                 joined.await.map(drop)

@@ -121,7 +121,8 @@ impl Relays {
         connections: Connections,
         discovery: Discovery,
         endpoint: Arc<dyn Endpoint>,
-        (mode, relays): (RelayMode, bool),
+        mode: RelayMode,
+        relays: bool,
     ) -> Self {
         Self {
             tasks,
@@ -201,7 +202,7 @@ impl Relays {
         while let Ok(Some(message)) = link.recv().await {
             match message {
                 RelayMessage::Path(peer, parameters) => {
-                    self.open((relay, address), peer, &parameters);
+                    self.open(relay, address, peer, &parameters);
                 }
                 RelayMessage::ObservedAddress(address) => {
                     let observed = Input::Observed { link: id, address };
@@ -222,7 +223,8 @@ impl Relays {
     /// Opens a relayed path to `peer`, and returns its synthetic address.
     fn open(
         &self,
-        (id, relay): (PeerId, SocketAddr),
+        id: PeerId,
+        relay: SocketAddr,
         peer: PeerId,
         parameters: &PathParameters,
     ) -> Option<SocketAddr> {
@@ -270,7 +272,7 @@ impl Relays {
         link.send(&RelayMessage::RequestPath(peer)).await.ok()?;
         match link.recv().await {
             Ok(Some(RelayMessage::Path(to, parameters))) if to == peer => {
-                self.open((relay, address), peer, &parameters)
+                self.open(relay, address, peer, &parameters)
             }
             _ => None,
         }

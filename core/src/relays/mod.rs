@@ -106,7 +106,8 @@ pub(crate) fn start(
         connections.clone(),
         discovery.clone(),
         endpoint.clone(),
-        (mode, listener.is_some()),
+        mode,
+        listener.is_some(),
     );
     tasks.spawn("find relays", relays.clone().serve_requests(requests));
     if endpoint.relay_paths().is_some() {

@@ -109,7 +109,7 @@ impl RelayServer {
                         }
                     }
                     Ok(Some(RelayMessage::RequestPath(peer))) => {
-                        let answer = self.connect((client, connection.remote_address()), peer);
+                        let answer = self.connect(client, connection.remote_address(), peer);
                         let answer = answer.unwrap_or(RelayMessage::NoPath(peer));
                         if sender.send(&answer).await.is_err() {
                             break;
@@ -162,7 +162,8 @@ impl RelayServer {
     /// for the requester.
     fn connect(
         &self,
-        (requester, observed): (PeerId, SocketAddr),
+        requester: PeerId,
+        observed: SocketAddr,
         peer: PeerId,
     ) -> Option<RelayMessage> {
         let paths = self.endpoint.relay_paths()?;

@@ -55,7 +55,8 @@ impl Streams {
     /// Creates a consumer of `stream` that starts at `position`, and its feed.
     pub(crate) fn feed<D: Datum>(
         &self,
-        (stream, name): (StreamId, &str),
+        stream: StreamId,
+        name: &str,
         position: Position,
         skips_undecodable: bool,
     ) -> (Consumer<D>, ConsumerFeed) {

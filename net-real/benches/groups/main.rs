@@ -222,7 +222,7 @@ impl Cluster {
 
     /// Formats the cost of `count` commits since the given sample, and the commits per sync on each
     /// member.
-    fn cost(&self, count: u64, (cost, (syncs, took)): (Cost, (u64, Duration))) -> String {
+    fn cost(&self, count: u64, cost: Cost, (syncs, took): (u64, Duration)) -> String {
         let each = cost.per_operation(count);
         if self.storage == Storage::InMemory {
             return each;

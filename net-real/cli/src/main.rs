@@ -58,7 +58,7 @@ fn main() -> ExitCode {
             key,
             range,
             arguments,
-        } => exit_code_of_check(runtime.block_on(remove(&name, arguments, (key, range)))),
+        } => exit_code_of_check(runtime.block_on(remove(&name, arguments, key, range))),
         Command::Append {
             name,
             message,

@@ -72,7 +72,8 @@ impl QuicConnection {
 
     fn halves(
         &self,
-        (send, recv): (quinn::SendStream, quinn::RecvStream),
+        send: quinn::SendStream,
+        recv: quinn::RecvStream,
         accepted: Option<&Arc<HalfCounter>>,
     ) -> BiStream {
         let close = &self.close;

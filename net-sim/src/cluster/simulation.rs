@@ -51,6 +51,15 @@ pub(super) type Script = Rc<dyn Fn(Control) -> LocalFuture<()>>;
 type BoxedApp<A, T = AppResult> = Box<dyn Fn(A) -> LocalFuture<T>>;
 type ConfigureNode = Box<dyn Fn(NetworkBuilder) -> NetworkBuilder>;
 
+/// Whether a simulation waits for the application of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HostRole {
+    /// The run ends only once the application has returned.
+    Awaited,
+    /// The application runs until the run ends.
+    Service,
+}
+
 /// The key with which the node of a host starts.
 #[derive(Clone, Copy)]
 pub(super) enum StartKey {
@@ -331,7 +340,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_node(name, true, None, box_app(app))
+        self.add_node(name, HostRole::Awaited, None, box_app(app))
     }
 
     /// Adds a [host](Self::host) whose node is configured by `configure`.
@@ -358,7 +367,12 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_node(name, true, Some(Box::new(configure)), box_app(app))
+        self.add_node(
+            name,
+            HostRole::Awaited,
+            Some(Box::new(configure)),
+            box_app(app),
+        )
     }
 
     /// Adds a [host](Self::host) whose application does not have to return, because the run does
@@ -377,7 +391,7 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_node(name, false, None, box_app(app))
+        self.add_node(name, HostRole::Service, None, box_app(app))
     }
 
     /// Adds a [service](Self::service) whose node is configured by `configure`.
@@ -401,7 +415,12 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_node(name, false, Some(Box::new(configure)), box_app(app))
+        self.add_node(
+            name,
+            HostRole::Service,
+            Some(Box::new(configure)),
+            box_app(app),
+        )
     }
 
     /// Adds a [service](Self::service_with) that handles startup errors. If the node fails to
@@ -430,7 +449,12 @@ impl Simulation {
     where
         F: Future<Output = AppResult> + 'static,
     {
-        self.add_network_host(name, false, Some(Box::new(configure)), box_app(app))
+        self.add_network_host(
+            name,
+            HostRole::Service,
+            Some(Box::new(configure)),
+            box_app(app),
+        )
     }
 
     /// Adds a host without a Smalti node, which reaches services through [sockets](crate::net).
@@ -841,7 +865,7 @@ impl Simulation {
     fn add_node(
         self,
         name: &str,
-        awaited: bool,
+        role: HostRole,
         configure: Option<ConfigureNode>,
         app: BoxedApp<Network>,
     ) -> Self {
@@ -849,16 +873,17 @@ impl Simulation {
             let running = network.map(&app);
             async move { running?.await }
         });
-        self.add_network_host(name, awaited, configure, app)
+        self.add_network_host(name, role, configure, app)
     }
 
     fn add_network_host(
         mut self,
         name: &str,
-        awaited: bool,
+        role: HostRole,
         configure: Option<ConfigureNode>,
         app: BoxedApp<Result<Network, smalti_core::Error>>,
     ) -> Self {
+        let awaited = role == HostRole::Awaited;
         let key = self.secret_key(name);
         let index = u32::try_from(self.hosts.len()).expect("there are fewer hosts than addresses");
         let is_node = |host: &&mut HostSpec| host.deployment.is_none() && !host.is_client;

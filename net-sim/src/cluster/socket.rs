@@ -172,7 +172,7 @@ impl Drop for Socket {
 
 /// Returns a copy of the packet in which the byte at `offset`, modulo the length, is XORed with
 /// `mask`.
-fn corrupted(bytes: &Bytes, (offset, mask): (u64, u8)) -> Bytes {
+fn corrupted(bytes: &Bytes, offset: u64, mask: u8) -> Bytes {
     let mut corrupted = BytesMut::from(&bytes[..]);
     if !corrupted.is_empty() {
         // The remainder is below the length, so it fits in a `usize`.

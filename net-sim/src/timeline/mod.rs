@@ -117,7 +117,8 @@ impl Timeline {
         // Escape `<`, because a string from the application could otherwise close the `<script>`
         // element.
         let data = serde_json::to_string(self)?.replace('<', "\\u003c");
-        let (page, script) = (include_str!("page.html"), include_str!("page.js"));
+        let page = include_str!("page.html");
+        let script = include_str!("page.js");
         Ok(format!(
             "{page}<script>\nconst run = {data};\n{script}</script>\n"
         ))

@@ -211,7 +211,8 @@ impl RaftClients {
     fn operate(
         &mut self,
         node: NodeIndex,
-        (leads, configured): (bool, LeadershipPreference),
+        leads: bool,
+        configured: LeadershipPreference,
         harness: &mut Harness,
         ctx: &mut RaftContext,
     ) {

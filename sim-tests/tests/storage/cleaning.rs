@@ -16,7 +16,7 @@ fn used(run: &StoreRun) -> u64 {
 
 /// Overwrites the only entry of a group `count` times.
 fn overwrite(run: &mut StoreRun, store: &mut Wal, count: usize) -> Result<(), StorageError> {
-    (0..count).try_for_each(|_| append(run, store, "b", (1, 20_000)))
+    (0..count).try_for_each(|_| append(run, store, "b", 1, 20_000))
 }
 
 #[test]

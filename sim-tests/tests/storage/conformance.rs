@@ -121,10 +121,10 @@ fn commit_costs_one_sync_and_usually_two_writes() {
     let mut run = StoreRun::new(1);
     let options = WalOptions::new(options().network, None);
     let mut store = Wal::open(run.disk.mount(), &options, key).unwrap();
-    append(&mut run, &mut store, "a", (1, 1_000)).unwrap();
+    append(&mut run, &mut store, "a", 1, 1_000).unwrap();
     let before = run.disk.counts();
     for index in 2..502 {
-        append(&mut run, &mut store, "a", (index, 1_000)).unwrap();
+        append(&mut run, &mut store, "a", index, 1_000).unwrap();
     }
     let after = run.disk.counts();
     assert_eq!(after.syncs - before.syncs, 500);

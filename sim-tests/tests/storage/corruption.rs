@@ -31,7 +31,7 @@ fn filled(seed: u64) -> (StoreRun, Vec<Contents>) {
     run.work(&mut store, changes).expect("the disk is healthy");
     let mut history = Vec::new();
     for index in 1..=3 {
-        append(&mut run, &mut store, "last", (index, 100)).expect("the disk is healthy");
+        append(&mut run, &mut store, "last", index, 100).expect("the disk is healthy");
         history.insert(0, run.durable());
     }
     (run, history)
@@ -119,7 +119,7 @@ fn interleaved() -> StoreRun {
     let mut run = StoreRun::new(1);
     let mut store = run.recover().expect("the disk is healthy");
     for (index, name) in (1..=2).flat_map(|index| GROUPS.map(|name| (index, name))) {
-        append(&mut run, &mut store, name, (index, 10)).expect("the disk is healthy");
+        append(&mut run, &mut store, name, index, 10).expect("the disk is healthy");
     }
     run
 }
@@ -174,7 +174,7 @@ fn remove_each_file(mount: fn(&SimDisk) -> Arc<dyn Disk>) {
     let mut run = StoreRun::new(1);
     let mut store = open_on(mount(&run.disk)).expect("the disk is healthy");
     for (index, name) in (1..=3).flat_map(|index| GROUPS.map(|name| (index, name))) {
-        append(&mut run, &mut store, name, (index, 15_000)).expect("the disk is healthy");
+        append(&mut run, &mut store, name, index, 15_000).expect("the disk is healthy");
     }
     let intact = files(&run.disk);
     assert_eq!(names(&run.disk, "wal-").len(), 3);
@@ -204,7 +204,7 @@ fn a_lost_write_is_detected() {
     let mut old = files(&run.disk)[name].clone();
     let mut store = run.recover().unwrap();
     for name in GROUPS {
-        append(&mut run, &mut store, name, (3, 10_000)).unwrap();
+        append(&mut run, &mut store, name, 3, 10_000).unwrap();
     }
     let intact = files(&run.disk);
     old.resize(intact[name].len(), 0);
@@ -222,7 +222,7 @@ fn an_overwritten_entry_does_not_replace_a_damaged_one() {
     let mut run = StoreRun::new(1);
     let mut store = run.recover().unwrap();
     for len in [100, 2_000] {
-        append(&mut run, &mut store, "a", (1, len)).unwrap();
+        append(&mut run, &mut store, "a", 1, len).unwrap();
     }
     let name = &names(&run.disk, "wal-")[0];
     run.disk.flip_bit(name, PAGE_LEN as u64 + 1_500, 0);

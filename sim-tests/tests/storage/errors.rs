@@ -73,7 +73,7 @@ fn a_store_continues_once_its_full_disk_has_space() {
     let (mut run, mut store) = with_log(1, 1, 100);
     let limited = DiskFaults::default().with_capacity_bytes(300_000);
     run.disk.set_faults(limited);
-    let filled = (2..20).try_for_each(|index| append(&mut run, &mut store, "a", (index, 50_000)));
+    let filled = (2..20).try_for_each(|index| append(&mut run, &mut store, "a", index, 50_000));
     for full in [filled, run.sync(&mut store)] {
         assert!(matches!(full, Err(StorageError::Full { .. })), "{full:?}");
     }
@@ -92,7 +92,7 @@ fn continue_after_a_failed_sync(mount: Mounting, restarts: bool) {
         let (mut run, _) = with_log(seed, 3, 100);
         let mut store = open_on(mount(&run.disk)).expect("the disk is healthy");
         run.disk.fail_next_sync();
-        append(&mut run, &mut store, "a", (4, 20_000)).expect_err("the sync fails");
+        append(&mut run, &mut store, "a", 4, 20_000).expect_err("the sync fails");
         if restarts {
             run.disk.kill();
             store = open_on(mount(&run.disk)).expect("the disk is healthy");

@@ -98,7 +98,8 @@ pub(crate) fn append(
     run: &mut StoreRun,
     store: &mut Wal,
     name: &str,
-    (index, len): (u64, usize),
+    index: u64,
+    len: usize,
 ) -> Result<(), StorageError> {
     let write = Write {
         hard_state: Some(run.script.hard_state()),

@@ -180,7 +180,8 @@ impl Map {
         &mut self,
         key: AnyKey,
         expected: Option<&ExpectedValue>,
-        (new, deadline): (Option<AnyValue>, Option<Duration>),
+        new: Option<AnyValue>,
+        deadline: Option<Duration>,
         caller: &mut CommandCaller<'_>,
         changes: &mut MapChanges,
     ) -> Result<Option<AnyValue>, Option<AnyValue>> {
@@ -290,10 +291,8 @@ impl Encode for MapOperation {
 impl Decode for MapOperation {
     type Types = (MapShape, MapTypes);
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        (shape, (key, value)): Self::Types,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: Self::Types) -> Result<Self, ElementDecodeError> {
+        let (shape, (key, value)) = types;
         let operation = match from.next()? {
             0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
             1 => Self::Extend(field(from, (key, value))?),
@@ -384,14 +383,20 @@ impl ContentsKind for Map {
             }
             MapOperation::CompareExchange { key, expected, new } => {
                 let expected = expected.as_ref();
-                let exchanged = self.compare_exchange(key, expected, (new, None), caller, changes);
+                let exchanged = self.compare_exchange(key, expected, new, None, caller, changes);
                 encoded(&exchanged)
             }
             MapOperation::Update(key, expected, new) => {
                 let (new, ttl) = *new;
                 let created = ttl.filter(|_| expected.is_none()).map(deadline);
-                let new = (new, self.deadlines.get(&key).or(created));
-                let exchanged = self.compare_exchange(key, expected.as_ref(), new, caller, changes);
+                let exchanged = self.compare_exchange(
+                    key,
+                    expected.as_ref(),
+                    new,
+                    self.deadlines.get(&key).or(created),
+                    caller,
+                    changes,
+                );
                 encoded(&exchanged.map(drop))
             }
             MapOperation::Remove(key) => encoded(&self.remove(key, changes)),
@@ -437,10 +442,8 @@ impl ContentsKind for Map {
         })
     }
 
-    fn restore_item(
-        &mut self,
-        (key, value, deadline): Self::Item,
-    ) -> Result<(), ElementDecodeError> {
+    fn restore_item(&mut self, item: Self::Item) -> Result<(), ElementDecodeError> {
+        let (key, value, deadline) = item;
         if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
             return Err(ElementDecodeError::Malformed(
                 "the keys do not ascend in the order of the local type",

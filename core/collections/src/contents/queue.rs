@@ -96,8 +96,9 @@ impl PriorityQueue {
 
     fn entry<'a>(
         &'a self,
-        (priority, key): &'a (AnyKey, AnyKey),
+        order_key: &'a (AnyKey, AnyKey),
     ) -> Option<(&'a AnyKey, &'a AnyKey, &'a AnyValue)> {
+        let (priority, key) = order_key;
         // Every key in `order` has an entry.
         let (_, value) = self.entries.get(key)?;
         Some((priority, key, value))
@@ -286,7 +287,8 @@ impl Equivalent<(AnyKey, AnyKey)> for PriorityBoundary<'_> {
 }
 
 impl Comparable<(AnyKey, AnyKey)> for PriorityBoundary<'_> {
-    fn compare(&self, (priority, _): &(AnyKey, AnyKey)) -> Ordering {
+    fn compare(&self, order_key: &(AnyKey, AnyKey)) -> Ordering {
+        let (priority, _) = order_key;
         self.priority.cmp(priority).then(self.side)
     }
 }
@@ -409,10 +411,8 @@ pub(crate) enum QueueItem {
 impl Decode for QueueItem {
     type Types = QueueTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        (priority, key, value): QueueTypes,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: QueueTypes) -> Result<Self, ElementDecodeError> {
+        let (priority, key, value) = types;
         Ok(match from.next()? {
             0_u32 => Self::Capacity(from.next()?),
             1 => Self::Entry(

@@ -29,10 +29,8 @@ impl Encode for LeaseRequest {
 impl Decode for LeaseRequest {
     type Types = LeaseTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        (key, value): LeaseTypes,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: LeaseTypes) -> Result<Self, ElementDecodeError> {
+        let (key, value) = types;
         let (id, may_wait) = from.next()?;
         Ok(Self {
             id,
@@ -100,10 +98,8 @@ impl Encode for Item {
 impl Decode for Item {
     type Types = LeaseTypes;
 
-    fn decode(
-        from: &mut Decoder<'_>,
-        (key, value): LeaseTypes,
-    ) -> Result<Self, ElementDecodeError> {
+    fn decode(from: &mut Decoder<'_>, types: LeaseTypes) -> Result<Self, ElementDecodeError> {
+        let (key, value) = types;
         match from.next()? {
             0_u32 => Ok(Self::LastToken(from.next()?)),
             1 => Ok(Self::Session(from.next()?)),

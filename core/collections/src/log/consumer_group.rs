@@ -56,6 +56,14 @@ pub(super) enum DeliveryEnd<'a> {
     Lost(&'a str),
 }
 
+/// A node that may receive messages.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Recipient {
+    pub(super) node: PeerId,
+    /// Whether the node holds no suspect message yet.
+    pub(super) accepts_suspect: bool,
+}
+
 /// The holder of a message that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryOwner {
@@ -222,15 +230,16 @@ impl ConsumerGroup {
     /// Returns the ready messages that `node` may receive.
     fn claimable(
         &self,
-        (queue, node, accepts_suspect): (Queue, PeerId, bool),
+        queue: Queue,
+        recipient: Recipient,
     ) -> impl Iterator<Item = (&Placement, &BTreeSet<u64>)> {
         let active = &self.active[queue as usize];
         self.ready[queue as usize].iter().filter(move |(it, _)| {
             // Liveness: a worker that fails fast is always idle, and would otherwise take most
             // retries and use up their attempts.
-            let avoids = it.failed_at.contains(&node)
+            let avoids = it.failed_at.contains(&recipient.node)
                 && active.values().any(|other| !it.failed_at.contains(other));
-            !avoids && (accepts_suspect || !it.is_suspect)
+            !avoids && (recipient.accepts_suspect || !it.is_suspect)
         })
     }
 
@@ -238,7 +247,8 @@ impl ConsumerGroup {
     /// messages that need no admission.
     pub(super) fn available(
         &self,
-        claimant @ (queue, ..): (Queue, PeerId, bool),
+        queue: Queue,
+        recipient: Recipient,
         session: Option<SessionId>,
         unkeyed: u64,
     ) -> u64 {
@@ -251,7 +261,7 @@ impl ConsumerGroup {
         // so the workers of an empty queue cause no writes.
         let is_active = session.is_some_and(|it| self.active[queue as usize].contains_key(&it));
         let must_claim = !is_active && self.has_messages(queue);
-        (self.claimable(claimant).map(len).sum::<u64>() + new).max(must_claim.into())
+        (self.claimable(queue, recipient).map(len).sum::<u64>() + new).max(must_claim.into())
     }
 
     /// Returns the owner of a delivery that is in flight.
@@ -269,7 +279,8 @@ impl ConsumerGroup {
     /// Records whether the node of `session` waits in `queue`, and returns whether it is active.
     pub(super) fn set_waiting(
         &mut self,
-        (session, node): (SessionId, PeerId),
+        session: SessionId,
+        node: PeerId,
         queue: Queue,
         is_waiting: bool,
     ) -> bool {
@@ -371,15 +382,16 @@ impl ConsumerGroup {
     pub(super) fn claim(
         &mut self,
         config: &Config,
-        (owner, request): (DeliveryOwner, &ClaimRequest),
-        (node, accepts_suspect): (PeerId, bool),
+        owner: DeliveryOwner,
+        request: &ClaimRequest,
+        recipient: Recipient,
         unkeyed: Range<u64>,
         context: ApplyContext,
     ) -> Vec<(u64, u32)> {
         let queue = request.queue;
         let limit = request.limit as usize;
         let mut candidates = Vec::new();
-        for (placement, offsets) in self.claimable((queue, node, accepts_suspect)) {
+        for (placement, offsets) in self.claimable(queue, recipient) {
             // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
             let is_new = !placement.is_retry || mutant!(config, RetryFollowsBacklog);
             let rank = |offset: &u64| (!placement.is_suspect, is_new, *offset);
@@ -407,7 +419,7 @@ impl ConsumerGroup {
         let deliver = |offset| {
             let mut message = self.take(offset)?;
             // The message has failed at all active nodes, so it visits each of them again.
-            if message.placement.failed_at.contains(&node) {
+            if message.placement.failed_at.contains(&recipient.node) {
                 message.placement.failed_at.clear();
             }
             message.attempts = message.attempts.saturating_add(1);

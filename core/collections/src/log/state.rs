@@ -14,7 +14,7 @@ use super::commands::{
     NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId, WorkerCommand,
     WorkerOperation, WorkerReply, WorkerUpdate,
 };
-use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner};
+use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, Recipient};
 use super::ids::{IdHash, IdTable};
 use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, Deduplication, ProducerProgress, ProducerSequence};
@@ -189,12 +189,7 @@ impl LogState {
             let mut spare = self.spare_waiting();
             let groups = self.groups.values_mut();
             for group in groups.filter(|it| it.has_workers() || it.keys.waiting() == 0) {
-                admit(
-                    config,
-                    group,
-                    (self.keyed_until, &mut spare),
-                    (offset, &keys),
-                );
+                admit(config, group, self.keyed_until, &mut spare, offset, &keys);
             }
             self.keyed_until = offset + 1;
         }
@@ -211,7 +206,8 @@ impl LogState {
     pub fn control(
         &mut self,
         config: &Config,
-        (name, control): (String, LogControl),
+        name: String,
+        control: LogControl,
         context: ApplyContext,
     ) -> Result<u64, LogRefusal> {
         check_name(&name)?;
@@ -249,13 +245,14 @@ impl LogState {
             }
             (LogControl::Retry(claimed, delay), Some(group)) => {
                 let end = DeliveryEnd::Failed("the worker requested a retry", delay);
-                end_delivery(config, group, (claimed, end), context);
+                end_delivery(config, group, claimed, end, context);
             }
             (LogControl::Reject(claimed, reason), Some(group)) => {
                 end_delivery(
                     config,
                     group,
-                    (claimed, DeliveryEnd::Rejected(&reason)),
+                    claimed,
+                    DeliveryEnd::Rejected(&reason),
                     context,
                 );
             }
@@ -272,8 +269,10 @@ impl LogState {
                 admit(
                     config,
                     group,
-                    (self.keyed_until, &mut spare),
-                    (first.min(context.next_offset()), &keys),
+                    self.keyed_until,
+                    &mut spare,
+                    first.min(context.next_offset()),
+                    &keys,
                 );
             }
             (LogControl::Store(copies), Some(group)) => {
@@ -334,7 +333,7 @@ impl LogState {
                     // timeouts.
                     if is_due && !mutant!(config, DeliveryOutlivesSession) {
                         let end = DeliveryEnd::Lost("the worker's node failed or was unreachable");
-                        self.release_all(config, (id, end), context, |_| true);
+                        self.release_all(config, id, end, context, |_| true);
                         self.set_waiting(id, |_, _| false);
                     }
                 }
@@ -377,7 +376,7 @@ impl LogState {
                 Release::Unreceived(name, deliveries) => {
                     if let Some(group) = self.groups.get_mut(&*name) {
                         for claimed in deliveries {
-                            end_delivery(config, group, (claimed, unreceived), context);
+                            end_delivery(config, group, claimed, unreceived, context);
                         }
                     }
                 }
@@ -385,27 +384,27 @@ impl LogState {
                     if let Some(group) = self.groups.get_mut(&*name) {
                         group.unreadable += u64::from(is_in_flight(config, group, claimed));
                         let end = DeliveryEnd::Failed(&reason, None);
-                        end_delivery(config, group, (claimed, end), context);
+                        end_delivery(config, group, claimed, end, context);
                     }
                 }
                 Release::Unanswered(sequence) => {
                     let is_lost = |it: DeliveryOwner| it.update.sequence == sequence;
-                    self.release_all(config, (session, unreceived), context, is_lost);
+                    self.release_all(config, session, unreceived, context, is_lost);
                 }
                 Release::Abandoned(consumer) => {
                     let is_own = |it: DeliveryOwner| it.consumer == consumer;
                     let end = DeliveryEnd::Failed("the worker was dropped", None);
-                    self.release_all(config, (session, end), context, is_own);
+                    self.release_all(config, session, end, context, is_own);
                 }
             }
         }
         let update = UpdateId { session, sequence };
-        let grant = |request| self.grant(config, (update, node), &request, context);
+        let grant = |request| self.grant(config, update, node, &request, context);
         let grants = requests.into_iter().map(grant).collect();
         if renewal.closes {
             // A graceful shutdown is not a failure of the message, so it counts no attempt.
             let end = returned(mutant!(config, ShutdownCountsAttempt));
-            self.release_all(config, (session, end), context, |_| true);
+            self.release_all(config, session, end, context, |_| true);
         }
         let is_open = self.set_waiting(session, |name, queue| {
             !renewal.closes && waits_in.iter().any(|it| (&*it.0, it.1) == (name, queue))
@@ -422,7 +421,7 @@ impl LogState {
         let mut is_active = false;
         for (name, group) in &mut self.groups {
             for queue in QUEUES {
-                is_active |= group.set_waiting((session, node), queue, waits_in(name, queue));
+                is_active |= group.set_waiting(session, node, queue, waits_in(name, queue));
             }
         }
         if !is_active {
@@ -434,7 +433,8 @@ impl LogState {
     fn grant(
         &mut self,
         config: &Config,
-        (update, node): (UpdateId, PeerId),
+        update: UpdateId,
+        node: PeerId,
         request: &ClaimRequest,
         context: ApplyContext,
     ) -> Grant {
@@ -446,10 +446,14 @@ impl LogState {
             return Grant::Missed(missed);
         }
         let consumer = request.consumer;
-        let wanted = (DeliveryOwner { update, consumer }, request);
+        let owner = DeliveryOwner { update, consumer };
+        let recipient = Recipient {
+            node,
+            accepts_suspect,
+        };
         let unkeyed = self.keyed_until..context.next_offset();
         Grant::Messages(
-            group.claim(config, wanted, (node, accepts_suspect), unkeyed, context),
+            group.claim(config, owner, request, recipient, unkeyed, context),
             group.ack_timeout,
         )
     }
@@ -464,7 +468,8 @@ impl LogState {
     fn release_all(
         &mut self,
         config: &Config,
-        (session, end): (SessionId, DeliveryEnd<'_>),
+        session: SessionId,
+        end: DeliveryEnd<'_>,
         context: ApplyContext,
         is_affected: impl Fn(DeliveryOwner) -> bool,
     ) {
@@ -569,18 +574,19 @@ impl LogState {
     #[must_use]
     pub fn available(
         &self,
-        (name, queue): (&str, Queue),
+        name: &str,
+        queue: Queue,
         Claimant { node, session }: Claimant,
         end: u64,
     ) -> Option<u64> {
         let group = self.groups.get(name)?;
         let is_unkeyed = group.next >= self.keyed_until;
         let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
-        Some(group.available(
-            (queue, node, self.accepts_suspect(session)),
-            session,
-            unkeyed,
-        ))
+        let recipient = Recipient {
+            node,
+            accepts_suspect: self.accepts_suspect(session),
+        };
+        Some(group.available(queue, recipient, session, unkeyed))
     }
 
     /// Returns the messages that the consumer group `name` cannot deliver without their keys.
@@ -615,8 +621,10 @@ fn room_for_keys(group: &ConsumerGroup, spare: u64) -> u64 {
 fn admit(
     config: &Config,
     group: &mut ConsumerGroup,
-    (keyed_until, spare): (u64, &mut u64),
-    (first, keys): (u64, &[Option<MessageKey>]),
+    keyed_until: u64,
+    spare: &mut u64,
+    first: u64,
+    keys: &[Option<MessageKey>],
 ) {
     while room_for_keys(group, *spare) > 0 {
         let key = match group.next.checked_sub(first) {
@@ -648,7 +656,8 @@ fn for_dead_letters(
 fn end_delivery(
     config: &Config,
     group: &mut ConsumerGroup,
-    (claimed, end): (Claimed, DeliveryEnd<'_>),
+    claimed: Claimed,
+    end: DeliveryEnd<'_>,
     context: ApplyContext,
 ) {
     if is_in_flight(config, group, claimed) {

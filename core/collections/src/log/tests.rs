@@ -70,9 +70,12 @@ impl TestLog {
     }
 
     fn control(&mut self, control: LogControl) -> Result<u64, LogRefusal> {
-        let command = (GROUP.to_owned(), control);
-        self.state
-            .control(&self.config, command, context(&self.effects))
+        self.state.control(
+            &self.config,
+            GROUP.to_owned(),
+            control,
+            context(&self.effects),
+        )
     }
 
     /// Appends one message for each character, which is its key. A dot is a message without a key.
@@ -102,7 +105,7 @@ impl TestLog {
         let (now, end) = (self.moment(), self.events.len() as u64);
         for ((group, queue), batch) in self.nodes[node].watched() {
             let claimant = self.nodes[node].claimant();
-            let available = |log: &Self| log.state.available((&group, queue), claimant, end);
+            let available = |log: &Self| log.state.available(&group, queue, claimant, end);
             while available(self) < Some(batch.into())
                 && let Some(chore) = self.state.admission(&group)
             {
@@ -588,9 +591,13 @@ fn a_node_holds_one_suspect_message_of_all_consumer_groups() {
         ..ConsumerSettings::default()
     };
     log.configure(settings);
-    let join = ("others".to_owned(), LogControl::Join(None, settings));
     log.state
-        .control(&log.config, join, context(&log.effects))
+        .control(
+            &log.config,
+            "others".to_owned(),
+            LogControl::Join(None, settings),
+            context(&log.effects),
+        )
         .unwrap();
     log.join(1);
     log.append(".");

@@ -465,7 +465,8 @@ impl<E: Clone> WorkerClient<E> {
                 now,
                 request,
                 grant,
-                (UpdateId { session, sequence }, sent.monotonic),
+                UpdateId { session, sequence },
+                sent.monotonic,
             );
         }
     }
@@ -475,7 +476,8 @@ impl<E: Clone> WorkerClient<E> {
         now: Instant,
         request: &ClaimRequest,
         grant: Grant,
-        (update, sent): (UpdateId, Instant),
+        update: UpdateId,
+        sent: Instant,
     ) {
         let Some(consumer) = self.consumers.get_mut(&request.consumer) else {
             return;

@@ -27,6 +27,15 @@ pub(super) const WASTED_OFFERS_MAX: u32 = 4_096;
 /// much longer than verifying a proof of the group key.
 pub(super) const WRITE_PROOF_COST: u32 = 16;
 
+/// The credentials in a peer's offer of a bond.
+#[derive(Clone, Copy, Debug)]
+struct OfferProofs {
+    /// The proof of the group key.
+    proof: Proof,
+    /// The proof of the write key, if the peer has one.
+    write: Option<Signature>,
+}
+
 #[derive(Debug)]
 pub(super) struct BondLink {
     pub(super) id: LinkId,
@@ -38,7 +47,7 @@ pub(super) struct BondLink {
     /// departure. Those messages must not be treated as protocol violations.
     bonds: BTreeMap<GroupId, Bond>,
     /// The peer's offers that wait for the validation of its tickets.
-    held: BTreeMap<GroupId, (Proof, Option<Signature>)>,
+    held: BTreeMap<GroupId, OfferProofs>,
     /// The number of established bonds.
     bonded: usize,
     transmitter: Transmitter,
@@ -272,8 +281,8 @@ impl BondLink {
             return false;
         }
         let transmitter = &mut self.transmitter;
-        let message = (group, payload);
-        shared.stats.dropped += transmitter.enqueue_message(now, message, priority, &shared.config);
+        shared.stats.dropped +=
+            transmitter.enqueue_message(now, group, payload, priority, &shared.config);
         if priority != Priority::Deferred {
             // Piggyback the next ping, so that a busy link needs no separate frames for pings.
             self.ping_early(now, now + shared.config.max_ping_advance(), shared);
@@ -336,7 +345,7 @@ impl BondLink {
                 reply,
                 write,
             } => {
-                let proofs = (&proof, write);
+                let proofs = OfferProofs { proof, write };
                 return self.on_offer(now, group, proofs, reply, interest, shared);
             }
             Item::Refuse { group, code } => {
@@ -381,11 +390,13 @@ impl BondLink {
         &mut self,
         now: Instant,
         group: GroupId,
-        (proof, write): (&Proof, Option<Signature>),
+        proofs: OfferProofs,
         reply: bool,
         interest: &mut Interest,
         shared: &mut BondsContext,
     ) -> Result<(), LinkClosure> {
+        let proof = &proofs.proof;
+        let write = proofs.write;
         let Some(keys) = shared.groups.get(&group) else {
             shared.stats.not_member += 1;
             // Do not refuse an offer that is a reply. The peer sent it before learning that this
@@ -430,7 +441,7 @@ impl BondLink {
             None => {
                 // If this is a reply, it answers an offer that this node has since withdrawn.
                 if !reply {
-                    self.held.insert(group, (*proof, write));
+                    self.held.insert(group, proofs);
                 }
                 if interest.request_validation(group, shared) {
                     let peer = self.peer;
@@ -507,9 +518,7 @@ impl BondLink {
             *retry_at = Instant::FAR_FUTURE;
         }
         match self.held.remove(&group) {
-            Some((proof, write)) => {
-                self.on_offer(now, group, (&proof, write), false, interest, shared)
-            }
+            Some(proofs) => self.on_offer(now, group, proofs, false, interest, shared),
             None => Ok(()),
         }
     }

@@ -94,7 +94,8 @@ mod tests {
     fn push(
         reassembly: &mut Reassembly,
         group: u8,
-        (offset, total): (u32, usize),
+        offset: u32,
+        total: usize,
         bytes: &'static str,
     ) -> Result<Option<Bytes>, CloseCode> {
         let fragment = Fragment {
@@ -108,13 +109,13 @@ mod tests {
     #[test]
     fn fragments_of_different_messages_are_never_joined() {
         let it = &mut Reassembly::default();
-        assert_eq!(push(it, 1, (2, 4), "xx"), Ok(None), "the start is missing");
-        assert_eq!(push(it, 1, (0, 4), "yy"), Ok(None));
-        assert_eq!(push(it, 1, (0, 4), "ab"), Ok(None), "a new message");
-        assert_eq!(push(it, 2, (0, 4), "ef"), Ok(None));
-        assert_eq!(push(it, 1, (2, 4), "cd"), Ok(Some("abcd".into())));
+        assert_eq!(push(it, 1, 2, 4, "xx"), Ok(None), "the start is missing");
+        assert_eq!(push(it, 1, 0, 4, "yy"), Ok(None));
+        assert_eq!(push(it, 1, 0, 4, "ab"), Ok(None), "a new message");
+        assert_eq!(push(it, 2, 0, 4, "ef"), Ok(None));
+        assert_eq!(push(it, 1, 2, 4, "cd"), Ok(Some("abcd".into())));
         it.discard(GroupId::from_bytes([2; 32]));
-        assert_eq!(push(it, 2, (2, 4), "gh"), Ok(None));
+        assert_eq!(push(it, 2, 2, 4, "gh"), Ok(None));
         assert_eq!(it.reserved, 0);
     }
 
@@ -123,7 +124,7 @@ mod tests {
         for total in [101, PAYLOAD_LEN_MAX] {
             let it = &mut Reassembly::default();
             for offset in 0..100 {
-                assert_eq!(push(it, 1, (offset, total), "a"), Ok(None));
+                assert_eq!(push(it, 1, offset, total, "a"), Ok(None));
                 let (_, bytes) = &it.partial[&GroupId::from_bytes([1; 32])];
                 assert!(bytes.capacity() <= total.min(2 * bytes.len()));
             }
@@ -134,12 +135,12 @@ mod tests {
     fn incomplete_messages_are_bounded() {
         let it = &mut Reassembly::default();
         let violation = Err(CloseCode::PROTOCOL_VIOLATION);
-        assert_eq!(push(it, 1, (0, PAYLOAD_LEN_MAX + 1), "a"), violation);
-        assert_eq!(push(it, 1, (0, 1), "ab"), violation);
-        assert_eq!(push(it, 1, (u32::MAX, 1), "a"), violation);
+        assert_eq!(push(it, 1, 0, PAYLOAD_LEN_MAX + 1, "a"), violation);
+        assert_eq!(push(it, 1, 0, 1, "ab"), violation);
+        assert_eq!(push(it, 1, u32::MAX, 1, "a"), violation);
         for group in 0..4 {
-            assert_eq!(push(it, group, (0, QUEUED_BYTES_MAX / 4), "a"), Ok(None));
+            assert_eq!(push(it, group, 0, QUEUED_BYTES_MAX / 4, "a"), Ok(None));
         }
-        assert_eq!(push(it, 4, (0, 2), "a"), Err(CloseCode::TOO_MANY));
+        assert_eq!(push(it, 4, 0, 2, "a"), Err(CloseCode::TOO_MANY));
     }
 }

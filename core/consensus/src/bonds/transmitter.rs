@@ -112,7 +112,8 @@ impl Transmitter {
     pub(super) fn enqueue_message(
         &mut self,
         now: Instant,
-        (group, payload): (GroupId, Bytes),
+        group: GroupId,
+        payload: Bytes,
         priority: Priority,
         config: &Config,
     ) -> u64 {

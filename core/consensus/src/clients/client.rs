@@ -355,7 +355,7 @@ impl ClientMachine {
             GatewayMessage::Part(id, _) | GatewayMessage::Answered(id, _) => {
                 self.reads.contains_key(id)
             }
-            GatewayMessage::Idle(has_received) => *has_received,
+            GatewayMessage::Idle { has_received } => *has_received,
             GatewayMessage::Progress(..) => false,
             _ => true,
         };
@@ -438,7 +438,7 @@ impl ClientMachine {
                 }
             }
             (GatewayMessage::Progress(count, version), _) => self.progress = Some((count, version)),
-            (GatewayMessage::Idle(_), _) => {
+            (GatewayMessage::Idle { .. }, _) => {
                 self.was_used = false;
                 let mut is_waiting = !self.session.is_idle();
                 for read in self.reads.values_mut() {

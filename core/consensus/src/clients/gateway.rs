@@ -99,7 +99,8 @@ impl GatewayMachine {
     pub(crate) fn receive(
         &mut self,
         config: &Config,
-        (id, message): (ClientId, ClientMessage),
+        id: ClientId,
+        message: ClientMessage,
         last: Index,
     ) -> Option<Forwarded> {
         let client = self.clients.get_mut(&id)?;

@@ -243,8 +243,11 @@ pub enum GatewayMessage {
     /// Of the stream's first watches up to this number, those without an answer have no change up
     /// to this version.
     Progress(u64, Version),
-    /// The gateway is healthy. The flag is set if bytes have arrived since the previous `Idle`.
-    Idle(bool),
+    /// The gateway is healthy.
+    Idle {
+        /// Whether bytes have arrived since the previous `Idle`.
+        has_received: bool,
+    },
     /// The gateway ends the stream.
     Refused(GatewayRefusal),
 }

@@ -274,7 +274,8 @@ impl ClientStream {
         &mut self,
         now: Instant,
         health: GatewayHealth,
-        (unsent, incomplete): (usize, usize),
+        unsent: usize,
+        incomplete: usize,
     ) -> Result<(), GatewayRefusal> {
         let checked = (health.applied, health.committed, unsent);
         let (applied, committed, before) = std::mem::replace(&mut self.checked, checked);
@@ -287,7 +288,7 @@ impl ClientStream {
             return Err(GatewayRefusal::Unavailable);
         }
         let has_received = self.incomplete.replace(incomplete) != Some(incomplete);
-        self.push_report(now, GatewayMessage::Idle(has_received));
+        self.push_report(now, GatewayMessage::Idle { has_received });
         self.check_at = now + IDLE_INTERVAL;
         Ok(())
     }

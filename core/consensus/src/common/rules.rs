@@ -42,7 +42,7 @@ impl Rules {
     /// that it supports.
     #[must_use]
     pub fn difference(&self, machine: UniqueId, knows: u16) -> Option<Difference> {
-        difference((machine, knows), (self.machine, self.release))
+        difference(machine, knows, self.machine, self.release)
     }
 
     /// Returns the rules that a member with this configuration proposes.
@@ -60,10 +60,7 @@ impl Rules {
 }
 
 /// Compares a node's state machine and supported release with those that a group uses.
-fn difference(
-    (ours, knows): (UniqueId, u16),
-    (theirs, uses): (UniqueId, u16),
-) -> Option<Difference> {
+fn difference(ours: UniqueId, knows: u16, theirs: UniqueId, uses: u16) -> Option<Difference> {
     if ours != theirs {
         return Some(Difference::Machine { ours, theirs });
     }
@@ -147,7 +144,7 @@ impl SharedOptions {
             let theirs = theirs.storage;
             return Some(Difference::Storage { ours, theirs });
         }
-        difference((self.machine, self.knows), (theirs.machine, theirs.uses)).or_else(|| {
+        difference(self.machine, self.knows, theirs.machine, theirs.uses).or_else(|| {
             let knows = theirs.knows;
             let uses = self.uses;
             (uses > knows).then_some(Difference::PeerTooOld { knows, uses })

@@ -76,7 +76,8 @@ impl Context {
     /// caller must [begin the run](Self::begin_run).
     pub(crate) fn new(
         config: Config,
-        (identity, options): (&Identity, &MemberOptions),
+        identity: &Identity,
+        options: &MemberOptions,
         capabilities: Capabilities,
         recovered: Option<&Recovered>,
         mut rng: ChaCha8Rng,
@@ -360,7 +361,7 @@ impl Context {
     ) -> Option<Member> {
         let known = self.peers.remove(&peer)?;
         let is_voter = |peer: &PeerId| configuration.voters.iter().any(|it| it.peer == *peer);
-        self.record_disconnected(now, (peer, &known), is_voter);
+        self.record_disconnected(now, peer, &known, is_voter);
         let incarnation = known.incarnation?;
         let member = Member { peer, incarnation };
         self.absent_voters.insert(member, known);

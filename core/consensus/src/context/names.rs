@@ -173,7 +173,8 @@ impl Context {
     pub(super) fn record_disconnected(
         &mut self,
         now: Instant,
-        (id, peer): (PeerId, &RaftPeer),
+        id: PeerId,
+        peer: &RaftPeer,
         is_voter: impl Fn(&PeerId) -> bool,
     ) {
         let names = &mut self.names;

@@ -86,8 +86,13 @@ pub struct Ranking {
 /// An entry of the bootstrap list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListEntry {
-    /// A node with a known id, and whether its address is a DNS name.
-    Peer(PeerId, bool),
+    /// A node with a known id.
+    Peer {
+        /// The id of the node.
+        id: PeerId,
+        /// Whether its address is a DNS name.
+        has_name: bool,
+    },
     /// The one node that answers at these addresses.
     Addresses(Vec<SocketAddr>),
     /// All nodes to which these DNS names resolve.

@@ -59,7 +59,7 @@ impl Bootstrap {
     /// Creates the state machine of a node that starts at `now` with the `stored` table.
     #[must_use]
     pub fn new(now: Instant, config: Config, stored: StoredTable, rng: ChaCha8Rng) -> Self {
-        let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer(..));
+        let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer { .. });
         Self {
             started: now,
             now,
@@ -100,7 +100,8 @@ impl Bootstrap {
     /// Returns whether other nodes depend on this node's registrar.
     fn is_listed(&self) -> bool {
         let local = self.config.local;
-        let is_local = |entry: &ListEntry| matches!(entry, ListEntry::Peer(id, _) if *id == local);
+        let is_local =
+            |entry: &ListEntry| matches!(entry, ListEntry::Peer { id, .. } if *id == local);
         self.registrar.has_remote_clients()
             || self.config.list.iter().any(is_local)
             || self.peers.list().peers().any(|peer| peer == local)
@@ -108,7 +109,12 @@ impl Bootstrap {
 
     fn is_by_name(&self) -> bool {
         let mut list = self.config.list.iter();
-        list.any(|entry| matches!(entry, ListEntry::Names(_) | ListEntry::Peer(_, true)))
+        list.any(|entry| {
+            matches!(
+                entry,
+                ListEntry::Names(_) | ListEntry::Peer { has_name: true, .. }
+            )
+        })
     }
 
     fn send(&mut self, peer: PeerId, request: ToRegistrar) {
@@ -164,7 +170,7 @@ impl Bootstrap {
                 }
             }
             ToClient::Table(groups) if is_syncing => self.registrar.import(now, groups),
-            ToClient::TableEnd(was_serving) if is_syncing => {
+            ToClient::TableEnd { was_serving } if is_syncing => {
                 self.sync.received.insert(peer);
                 self.sync.is_warm |= was_serving;
             }

@@ -83,8 +83,11 @@ pub(super) enum ToClient {
     View(GroupId, Box<View>),
     /// A part of the table.
     Table(Vec<(GroupId, Export)>),
-    /// Ends the table, and reports whether the registrar was serving when it sent the table.
-    TableEnd(bool),
+    /// Ends the table.
+    TableEnd {
+        /// Whether the registrar was serving when it sent the table.
+        was_serving: bool,
+    },
 }
 
 /// The state of a registrar that is the same for all groups.

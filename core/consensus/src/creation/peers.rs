@@ -419,7 +419,7 @@ impl Peers {
         // merged, and a smaller set of nodes would be a quorum.
         let is_unique = self.last_ids.values().filter(|it| *it == id).count() == 1;
         let is_seated = self.config.list.iter().any(|other| match other {
-            ListEntry::Peer(peer, _) => peer == id,
+            ListEntry::Peer { id: peer, .. } => peer == id,
             _ => (self.family(other).iter()).any(|at| self.peer_at(at) == Some(*id)),
         });
         (is_unique && !is_seated).then_some(*id)
@@ -438,7 +438,7 @@ impl Peers {
     /// Returns the addresses of an entry's nodes, for each IP family that has any.
     fn families(&self, entry: &ListEntry) -> Vec<Vec<Vec<SocketAddr>>> {
         let hosts = match entry {
-            ListEntry::Peer(..) => return Vec::new(),
+            ListEntry::Peer { .. } => return Vec::new(),
             ListEntry::Addresses(at) => return vec![vec![at.clone()]],
             ListEntry::Names(hosts) => hosts,
         };
@@ -478,7 +478,9 @@ impl Peers {
             return vec![seat(Some(peer), Duration::ZERO)];
         }
         match (entry, self.family(entry)) {
-            (ListEntry::Peer(peer, _), _) => vec![seat(Some(*peer), self.downtime(now, peer))],
+            (ListEntry::Peer { id: peer, .. }, _) => {
+                vec![seat(Some(*peer), self.downtime(now, peer))]
+            }
             (ListEntry::Names(hosts), family) if family.is_empty() => {
                 let lookup = self.lookups.get(hosts);
                 let downtime = lookup.map_or(Duration::ZERO, |lookup| now.since(lookup.down.since));
@@ -536,8 +538,13 @@ impl Peers {
                 }
                 wanted.insert(peer);
                 if self.downtime(now, &peer) < RANKED_TIMEOUT {
-                    list.entries
-                        .push(self.seats(now, &ListEntry::Peer(peer, false)));
+                    list.entries.push(self.seats(
+                        now,
+                        &ListEntry::Peer {
+                            id: peer,
+                            has_name: false,
+                        },
+                    ));
                 }
             }
         }

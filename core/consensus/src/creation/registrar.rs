@@ -392,7 +392,9 @@ impl Registrar {
         }
         self.send(
             peer,
-            ToClient::TableEnd(self.stage() == RegistrarStage::Serving),
+            ToClient::TableEnd {
+                was_serving: self.stage() == RegistrarStage::Serving,
+            },
         );
     }
 

@@ -19,6 +19,7 @@ use super::seals::seal_to_leave_by;
 use super::switching::{SwitchReason, SwitchTarget};
 use crate::context::Context;
 use crate::node::LocalNode;
+use crate::raft::InputKind;
 use crate::raft::Raft;
 use crate::{
     Config, Conflict, Generation, Index, Member, Merge, Message, Payload, Position, Summary, Winner,
@@ -91,7 +92,9 @@ impl MergeState {
 
     /// Appends an entry that changes the generation's status.
     fn propose(&mut self, scope: &mut GenerationScope<'_>, payload: Payload) {
-        scope.raft.record_input(&scope.node.ctx, scope.now, true);
+        scope
+            .raft
+            .record_input(&scope.node.ctx, scope.now, InputKind::Waking);
         self.proposed = scope.raft.append_own(&mut scope.node.ctx, payload);
     }
 

@@ -264,7 +264,8 @@ impl RecoveryState {
         &mut self,
         scope: &mut GenerationScope<'_>,
         answer: ProbeAnswer,
-        (of, round): (Generation, u64),
+        of: Generation,
+        round: u64,
     ) -> Result<(), EmptyLog> {
         if let Some(seal) = answer.surviving_state.sealed {
             on_seal_reported(scope, answer.member.peer, seal);
@@ -490,7 +491,8 @@ impl RecoveryState {
     pub(crate) fn on_message(
         &mut self,
         scope: &mut GenerationScope<'_>,
-        (from, theirs): (Member, Option<Generation>),
+        from: Member,
+        theirs: Option<Generation>,
         message: ProbeMessage,
     ) -> Result<(), EmptyLog> {
         match message {
@@ -517,7 +519,7 @@ impl RecoveryState {
                     }
                 }
                 let surviving = self.surviving_state(scope, of, floor);
-                scope.node.answer_probe(from.peer, (of, round), surviving);
+                scope.node.answer_probe(from.peer, of, round, surviving);
                 Ok(())
             }
             ProbeMessage::Response {
@@ -530,7 +532,7 @@ impl RecoveryState {
                     generation: theirs,
                     surviving_state: surviving,
                 };
-                self.on_answer(scope, answer, (of, round))
+                self.on_answer(scope, answer, of, round)
             }
         }
     }

@@ -82,7 +82,8 @@ impl GenerationSwitch {
     pub(crate) fn select_target(
         &mut self,
         scope: &GenerationScope<'_>,
-        (merging, recovery): (&mut MergeState, &RecoveryState),
+        merging: &mut MergeState,
+        recovery: &RecoveryState,
         is_canonical: bool,
     ) {
         if let Some((target, download)) = &self.download

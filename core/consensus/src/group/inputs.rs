@@ -13,6 +13,7 @@ use crate::member::{Exit, GroupMember};
 use crate::node::{
     BULK_BYTES, HelloOutcome, LocalNode, ReadOrigin, exchange_deletions, record_deletions,
 };
+use crate::raft::InputKind;
 use crate::{
     CallId, Commands, Damage, DiskLevel, Envelope, Hello, Input, JobId, JobResult,
     LeadershipPreference, Member, Message, NodeLimits, Outcome, Output, ProbeMessage, ReadError,
@@ -50,8 +51,11 @@ impl GroupMachine {
         {
             return Ok(());
         }
-        let wakes = wakes_leader(&input);
-        self.with_member(|member, node| member.raft_mut().record_input(&node.ctx, now, wakes));
+        let kind = match wakes_leader(&input) {
+            true => InputKind::Waking,
+            false => InputKind::Quiet,
+        };
+        self.with_member(|member, node| member.raft_mut().record_input(&node.ctx, now, kind));
         let node = &mut self.node;
         match input {
             Input::Bonded(peer) => self.on_bonded(now, peer),
@@ -88,7 +92,7 @@ impl GroupMachine {
 
             Input::Execute(call, command) => {
                 let queued = node.calls.client_mut().execute(call, &command);
-                self.on_queued(now, (call, 1), queued);
+                self.on_queued(now, call, 1, queued);
             }
             Input::ExecuteMany(first, commands) => self.execute_many(now, first, commands),
             Input::ExecuteInTerm(term, first, all) => self.execute_in_term(term, first, all),
@@ -133,9 +137,9 @@ impl GroupMachine {
 
     fn reject_stopped(&mut self, input: Input) {
         match input {
-            Input::Execute(call, _) => self.reject((call, 1), &Rejection::Stopped),
+            Input::Execute(call, _) => self.reject(call, 1, &Rejection::Stopped),
             Input::ExecuteMany(first, commands) | Input::ExecuteInTerm(_, first, commands) => {
-                self.reject((first, commands.count()), &Rejection::Stopped);
+                self.reject(first, commands.count(), &Rejection::Stopped);
             }
             Input::Read(id, _) => {
                 let output = Output::ReadFailed(id, ReadError::Stopped);
@@ -145,7 +149,7 @@ impl GroupMachine {
         }
     }
 
-    fn reject(&mut self, (first, count): (CallId, u32), reason: &Rejection) {
+    fn reject(&mut self, first: CallId, count: u32, reason: &Rejection) {
         for call in (first.0..).take(count as usize) {
             let output = Output::Ended(CallId(call), Outcome::Rejected(reason.clone()));
             self.node.ctx.outputs.push_back(output);
@@ -159,7 +163,7 @@ impl GroupMachine {
             true => Err(Rejection::DiskFull),
             false => node.calls.client_mut().execute_many(first, commands),
         };
-        self.on_queued(now, (first, count), queued);
+        self.on_queued(now, first, count, queued);
     }
 
     fn execute_in_term(&mut self, term: Term, first: CallId, commands: Commands) {
@@ -167,14 +171,20 @@ impl GroupMachine {
         let count = commands.count();
         node.calls.fence(&mut node.ctx, self.stage.raft());
         if let Err(rejection) = node.calls.execute_in_term(term, first, commands) {
-            self.reject((first, count), &rejection);
+            self.reject(first, count, &rejection);
         }
     }
 
     /// Reports the rejection of `calls`, or starts to wait for the leader's response.
-    fn on_queued(&mut self, now: Instant, calls: (CallId, u32), queued: Result<(), Rejection>) {
+    fn on_queued(
+        &mut self,
+        now: Instant,
+        first: CallId,
+        count: u32,
+        queued: Result<(), Rejection>,
+    ) {
         if let Err(rejection) = queued {
-            return self.reject(calls, &rejection);
+            return self.reject(first, count, &rejection);
         }
         self.with_member(|member, node| {
             // A quiescent leader wakes only once the commands have arrived, and sending large ones
@@ -256,7 +266,9 @@ impl GroupMachine {
         } else if before.disk.level != limits.disk.level {
             self.node.handshakes.announce(now);
             self.with_member(|member, node| {
-                member.raft_mut().record_input(&node.ctx, now, true);
+                member
+                    .raft_mut()
+                    .record_input(&node.ctx, now, InputKind::Waking);
                 member.raft_mut().review_soon();
             });
         }
@@ -323,7 +335,7 @@ impl GroupMachine {
                     && is_bonded
                     && envelope.generation == Some(member.generation())
                 {
-                    member.on_digest(&mut node.ctx, peer, (*index, *digest))?;
+                    member.on_digest(&mut node.ctx, peer, *index, *digest)?;
                 }
             }
             Message::AppVersion(_) => {}
@@ -369,9 +381,13 @@ impl GroupMachine {
         let node = &mut self.node;
         let id = from.peer;
         let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
-        let sender = (id, envelope.generation);
-        let is_compatible =
-            (node.handshakes).check_compatibility(&mut node.ctx, sender, ours, &hello.options);
+        let is_compatible = (node.handshakes).check_compatibility(
+            &mut node.ctx,
+            id,
+            envelope.generation,
+            ours,
+            &hello.options,
+        );
         // Safety: a passive member cannot validate tickets, so it would pass the peer's entries to
         // any node that has the keys, and would count that node's votes.
         if hello.options.requires_tickets
@@ -384,13 +400,13 @@ impl GroupMachine {
             return self.ignore_peer(now, id);
         }
         if let Some(member) = self.stage.active_mut() {
-            return member.on_hello(now, node, from, (envelope, hello));
+            return member.on_hello(now, node, from, envelope, hello);
         }
         node.handshakes
             .forget_runs(&node.ctx, &self.stage.configuration().voters);
         let outcome = node
             .handshakes
-            .on_hello(now, &mut node.ctx, id, (envelope, hello), false);
+            .on_hello(now, &mut node.ctx, id, envelope, hello, false);
         if let (HelloOutcome::Accepted { .. }, Some(theirs)) = (outcome, envelope.generation) {
             self.join(now, theirs, hello);
         }
@@ -414,7 +430,7 @@ impl GroupMachine {
         match message {
             Message::Recovery(probe) => {
                 if let ProbeMessage::Request { of, round, .. } = *probe {
-                    node.answer_probe(peer, (of, round), node.surviving_state(of));
+                    node.answer_probe(peer, of, round, node.surviving_state(of));
                 }
             }
             Message::FetchState { .. } => node.ctx.send(peer, Message::Manifest(None)),
@@ -515,7 +531,7 @@ impl GroupMachine {
                 JobPurpose::ServeEvents(peer, generation, range),
                 JobResult::EventsDamaged(damaged),
             ) => {
-                node.events.read_damaged(peer, (generation, range), damaged);
+                node.events.read_damaged(peer, generation, range, damaged);
             }
             (JobPurpose::WriteDownload, JobResult::DownloadWritten(part)) => {
                 self.with_member(|member, _| member.on_download_written(now, &part));

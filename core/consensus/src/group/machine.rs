@@ -15,6 +15,7 @@ use super::transitions::AbandonedGenerations;
 use crate::context::Context;
 use crate::member::{Exit, GroupMember};
 use crate::node::{LocalNode, report_deletions};
+use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
 use crate::snapshots::EventFetch;
@@ -103,8 +104,14 @@ impl GroupMachine {
         if let Some(recovered) = &mut recovered {
             restore(&mut replica, capabilities, recovered)?;
         }
-        let local = (&identity, &options);
-        let mut ctx = Context::new(config, local, capabilities, recovered.as_ref(), rng);
+        let mut ctx = Context::new(
+            config,
+            &identity,
+            &options,
+            capabilities,
+            recovered.as_ref(),
+            rng,
+        );
         let raft = (ctx.generation().and(recovered.as_ref()))
             .map(|recovered| Raft::new(&mut ctx, now, Log::recovered(recovered)));
         ctx.begin_run();
@@ -115,9 +122,8 @@ impl GroupMachine {
         let snapshot = recovered.and_then(|recovered| recovered.snapshot);
         let stage = match node.ctx.generation().zip(raft) {
             Some((generation, raft)) => {
-                let parts = (raft, replica);
                 let mut member =
-                    GroupMember::new(now, &mut node, generation, parts, snapshot.as_ref());
+                    GroupMember::new(now, &mut node, generation, raft, replica, snapshot.as_ref());
                 member.record_restart();
                 Stage::Member(member)
             }
@@ -265,7 +271,9 @@ impl GroupMachine {
         let has_started =
             readiness.is_some_and(|it| it.update(now, leadership, &mut node.reads, timeout));
         if let Some(member) = self.stage.active_mut().filter(|_| has_started) {
-            member.raft_mut().record_input(&node.ctx, now, true);
+            member
+                .raft_mut()
+                .record_input(&node.ctx, now, InputKind::Waking);
             member.expect_leader_response(now, &mut node.ctx);
         }
         has_started

@@ -54,8 +54,14 @@ impl GroupMachine {
         let node = &mut self.node;
         node.ctx.set_generation(generation);
         let raft = Raft::new(&mut node.ctx, now, Log::default());
-        let parts = (raft, replica.take_initial());
-        self.stage = Stage::Member(GroupMember::new(now, node, generation, parts, None));
+        self.stage = Stage::Member(GroupMember::new(
+            now,
+            node,
+            generation,
+            raft,
+            replica.take_initial(),
+            None,
+        ));
         node.handshakes.announce(now);
         node.ctx.event(Event::Joined(generation));
     }

@@ -5,6 +5,7 @@ use smalti_base::time::Instant;
 
 use super::time::TimeEstimate;
 use crate::node::LocalNode;
+use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Replica};
 use crate::{ClockReport, EffectsState, EventLimits, Index, LogTime, Payload, Position};
@@ -141,7 +142,7 @@ impl LogClock {
     ) {
         let time = self.next_time(now, node);
         let tick = Payload::Tick(time, Box::new(event_limits(node, replica).0));
-        raft.record_input(&node.ctx, now, true);
+        raft.record_input(&node.ctx, now, InputKind::Waking);
         raft.append_own(&mut node.ctx, tick);
         self.tick = raft.last();
         self.ticked_at = time.elapsed;

@@ -134,9 +134,11 @@ impl ReplicaDigests {
     pub(super) fn receive(
         &mut self,
         ctx: &mut Context,
-        (raft, replica): (&Raft, &Replica),
+        raft: &Raft,
+        replica: &Replica,
         sender: PeerId,
-        (index, digest): (Index, ReplicaDigest),
+        index: Index,
+        digest: ReplicaDigest,
     ) -> Result<(), StopReason> {
         match digest {
             // Another version may encode an equal state differently.

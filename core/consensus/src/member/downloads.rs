@@ -15,6 +15,13 @@ use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
 use crate::{Config, Index, Member, Position, Snapshot};
 
+/// The leader, and the first entry that it can send.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaderLog {
+    pub(super) leader: PeerId,
+    pub(super) first_retained: Index,
+}
+
 /// A downloaded snapshot whose events the member is copying.
 pub(super) enum PendingSnapshot {
     /// A snapshot of the member's generation. Once its events are copied, it waits until they are
@@ -137,17 +144,21 @@ impl Downloads {
         }
     }
 
-    /// Starts or continues to fetch `gap`. The log of `leader` starts at `first_retained`. A
-    /// member that `is_left_behind` has no space for entries, but a snapshot may free some.
+    /// Starts or continues to fetch `gap`. A member that `is_left_behind` has no space for
+    /// entries, but a snapshot may free some.
     pub(super) fn fill(
         &mut self,
         now: Instant,
         config: &Config,
         gap: &Gap,
         sources: &[(Member, Index)],
-        (leader, first_retained): (PeerId, Index),
+        log: LeaderLog,
         is_left_behind: bool,
     ) {
+        let LeaderLog {
+            leader,
+            first_retained,
+        } = log;
         match &mut self.current {
             // The member resumes its catch-up after the snapshot whose events it is copying.
             Download::Pending(_) => {}

@@ -6,10 +6,12 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
+use super::downloads::LeaderLog;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
 use crate::node::{HelloOutcome, LocalNode, ReadOrigin, is_left_behind};
+use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
 use crate::{
@@ -44,7 +46,7 @@ impl GroupMember {
         now: Instant,
         node: &mut LocalNode,
     ) -> Result<(), Exit> {
-        self.raft.record_input(&node.ctx, now, false);
+        self.raft.record_input(&node.ctx, now, InputKind::Quiet);
         let may_campaign = !self.recovery.has_promised();
         if self.raft.tick_election(&mut node.ctx, now, may_campaign)
             && self.raft.leader_may_be_alive()
@@ -203,7 +205,8 @@ impl GroupMember {
         now: Instant,
         node: &mut LocalNode,
         from: Member,
-        (envelope, hello): (&Envelope, &Hello),
+        envelope: &Envelope,
+        hello: &Hello,
     ) {
         let ctx = &mut node.ctx;
         let raft = &mut self.raft;
@@ -219,7 +222,7 @@ impl GroupMember {
             .is_some_and(|of| status.descends_from(&of));
         let outcome = node
             .handshakes
-            .on_hello(now, ctx, from.peer, (envelope, hello), is_ancestor);
+            .on_hello(now, ctx, from.peer, envelope, hello, is_ancestor);
         let is_own = envelope.generation == Some(self.generation);
         match outcome {
             HelloOutcome::Ignored => return,
@@ -278,10 +281,17 @@ impl GroupMember {
         &mut self,
         ctx: &mut Context,
         sender: PeerId,
-        digest: (Index, ReplicaDigest),
+        index: Index,
+        digest: ReplicaDigest,
     ) -> Result<(), StopReason> {
-        self.digests
-            .receive(ctx, (&self.raft, self.applier.replica()), sender, digest)
+        self.digests.receive(
+            ctx,
+            &self.raft,
+            self.applier.replica(),
+            sender,
+            index,
+            digest,
+        )
     }
 
     /// Handles any other message from the current incarnation of a peer.
@@ -297,12 +307,17 @@ impl GroupMember {
             Message::Merge(merge) => self.on_merge(now, node, from, merge),
             Message::Recovery(probe) => {
                 self.recovery
-                    .on_message(&mut scope!(self, now, node), (from, theirs), *probe)?;
+                    .on_message(&mut scope!(self, now, node), from, theirs, *probe)?;
             }
             Message::FetchState { above } => {
-                let log = (self.raft.log(), &mut self.applier);
-                self.snapshots
-                    .serve_state(now, &mut node.ctx, log, from.peer, above.as_deref());
+                self.snapshots.serve_state(
+                    now,
+                    &mut node.ctx,
+                    self.raft.log(),
+                    &mut self.applier,
+                    from.peer,
+                    above.as_deref(),
+                );
             }
             Message::FetchEvents { generation, range } => {
                 // The peer needs the entries after its snapshot once it has copied the events.
@@ -381,7 +396,7 @@ impl GroupMember {
                     self.probe_quiescent_leader(now, node);
                 }
                 self.raft
-                    .on_vote_request(&mut node.ctx, now, from, (request, is_pre), may_vote);
+                    .on_vote_request(&mut node.ctx, now, from, request, is_pre, may_vote);
             }
             Message::Vote(vote) => raft.on_vote(ctx, now, from, vote),
             Message::Append(append) => self.on_append(now, node, from, append)?,
@@ -408,7 +423,7 @@ impl GroupMember {
                 term,
                 round,
                 leader_timeout: timeout,
-            } => raft.on_quiesce(ctx, now, from, (term, round, timeout)),
+            } => raft.on_quiesce(ctx, now, from, term, round, timeout),
             Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(ctx, from, intent),
 
@@ -447,9 +462,14 @@ impl GroupMember {
                 ctx.send(from.peer, fetch(&ctx.config, raft, first, last));
             }
             Message::FetchManifest => {
-                let log = (raft.log(), self.applier.replica());
-                self.snapshots
-                    .serve_manifest(now, ctx, log, from.peer, Position::ZERO);
+                self.snapshots.serve_manifest(
+                    now,
+                    ctx,
+                    raft.log(),
+                    self.applier.replica(),
+                    from.peer,
+                    Position::ZERO,
+                );
             }
             Message::FetchChunk { position, number } => {
                 self.snapshots
@@ -563,15 +583,11 @@ impl GroupMember {
             buffer_len: download_buffer_len(&node.ctx),
         };
         let sources = self.sources(node);
-        let leader = (leader.peer, first_retained);
+        let log = LeaderLog {
+            leader: leader.peer,
+            first_retained,
+        };
         let is_left_behind = is_left_behind(&node.ctx, &self.raft);
-        (self.downloads).fill(
-            now,
-            &node.ctx.config,
-            &gap,
-            &sources,
-            leader,
-            is_left_behind,
-        );
+        (self.downloads).fill(now, &node.ctx.config, &gap, &sources, log, is_left_behind);
     }
 }

@@ -37,7 +37,8 @@ impl VoterWait {
         &mut self,
         now: Instant,
         config: &Config,
-        (raft, is_catching_up): (&Raft, bool),
+        raft: &Raft,
+        is_catching_up: bool,
         client: &mut SessionClient,
     ) {
         if !lacks_voters(config, raft) {

@@ -135,7 +135,8 @@ impl GroupMember {
         now: Instant,
         node: &mut LocalNode,
         generation: Generation,
-        (raft, mut replica): (Raft, Replica),
+        raft: Raft,
+        mut replica: Replica,
         snapshot: Option<&Snapshot>,
     ) -> Box<Self> {
         replica.set_owner(node.session_owner());

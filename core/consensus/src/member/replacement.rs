@@ -164,16 +164,19 @@ impl Replacement {
     pub(crate) fn stage_finished(
         &mut self,
         node: &mut LocalNode,
-        (mut replica, outcome): FinishedWork,
+        FinishedWork {
+            mut replica,
+            outcome,
+        }: FinishedWork,
     ) -> Result<Option<ReplacementEnd>, StopReason> {
         let failure = |reason: &str| Err(StopReason::Snapshot(reason.to_owned()));
         let restored = match outcome {
             StateOutcome::Applied(_) => unreachable!("a replacement applies entries in a capture"),
-            StateOutcome::Reset(true) => {
+            StateOutcome::Reset => {
                 let initial = Box::new(replica.take_initial());
                 return Ok(Some(ReplacementEnd::Reset(initial)));
             }
-            StateOutcome::Reset(false) => {
+            StateOutcome::NotReset => {
                 self.former.applier.replica_mut().take_back(replica);
                 return Ok(Some(ReplacementEnd::NotReset));
             }
@@ -286,7 +289,8 @@ impl Replacement {
             now,
             node,
             manifest.generation,
-            (raft, replica),
+            raft,
+            replica,
             Some(snapshot),
         )
     }

@@ -9,6 +9,7 @@ use super::min_voters::lacks_voters;
 use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
 use crate::node::{BULK_BYTES, LocalNode, ReadOrigin, pending_bytes_max};
+use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::{
     Batch, Conflict, Member, Merge, Message, Output, Payload, ReadError, Rejection, Run,
@@ -112,9 +113,13 @@ impl GroupMember {
     /// Submits this node's commands to the leader, which may be this member.
     pub(super) fn submit_calls(&mut self, now: Instant, node: &mut LocalNode) {
         node.calls.fence(&mut node.ctx, Some(&self.raft));
-        let log = (&self.raft, self.is_catching_up());
-        self.voter_wait
-            .update(now, &node.ctx.config, log, node.calls.client_mut());
+        self.voter_wait.update(
+            now,
+            &node.ctx.config,
+            &self.raft,
+            self.is_catching_up(),
+            node.calls.client_mut(),
+        );
         node.calls.complete(&mut node.ctx);
         let reachable = self.raft.reachable_leader(&node.ctx);
         let must_wait = match reachable {
@@ -253,7 +258,7 @@ impl GroupMember {
         let Some(leader) = self.leader_for_clients(now, node) else {
             return;
         };
-        self.raft.record_input(&node.ctx, now, true);
+        self.raft.record_input(&node.ctx, now, InputKind::Waking);
         self.expect_leader_response(now, &mut node.ctx);
         match (request, self.raft.is_leader()) {
             (_, true) if self.is_full(&node.ctx) => {}

@@ -64,7 +64,7 @@ impl GroupMember {
         let ctx = &mut node.ctx;
         let events = node.events.tracker_mut();
         self.snapshots
-            .advance(now, ctx, (&self.raft, &mut self.applier), events);
+            .advance(now, ctx, &self.raft, &mut self.applier, events);
         self.snapshots
             .compact(now, ctx, &mut self.raft, self.applier.replica());
 
@@ -125,9 +125,12 @@ impl GroupMember {
             return Ok(());
         }
         let is_canonical = self.replica().is_canonical();
-        let rules = (&mut self.merging, &self.recovery);
-        self.switch
-            .select_target(&scope!(self, now, node), rules, is_canonical);
+        self.switch.select_target(
+            &scope!(self, now, node),
+            &mut self.merging,
+            &self.recovery,
+            is_canonical,
+        );
         while let Some((peer, message)) = self.switch.poll_message() {
             // The source drops a request that overtakes this member's first hello. A hello waits
             // for the pending writes, so the request must wait for them too.
@@ -506,7 +509,7 @@ impl GroupMember {
         &mut self,
         now: Instant,
         node: &mut LocalNode,
-        (replica, outcome): FinishedWork,
+        FinishedWork { replica, outcome }: FinishedWork,
     ) -> Result<(), StopReason> {
         self.applier.replica_mut().take_back(replica);
         match outcome {

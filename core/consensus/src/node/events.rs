@@ -306,7 +306,8 @@ impl LocalEvents {
     pub(crate) fn read_damaged(
         &mut self,
         peer: PeerId,
-        (generation, range): (Generation, EventRange),
+        generation: Generation,
+        range: EventRange,
         damaged: EventRange,
     ) {
         self.damaged(damaged);

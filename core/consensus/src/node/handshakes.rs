@@ -205,7 +205,8 @@ impl Handshakes {
     pub(crate) fn check_compatibility(
         &mut self,
         ctx: &mut Context,
-        (id, generation): (PeerId, Option<Generation>),
+        id: PeerId,
+        generation: Option<Generation>,
         ours: SharedOptions,
         theirs: &SharedOptions,
     ) -> bool {
@@ -322,7 +323,8 @@ impl Handshakes {
         now: Instant,
         ctx: &mut Context,
         id: PeerId,
-        (envelope, hello): (&Envelope, &Hello),
+        envelope: &Envelope,
+        hello: &Hello,
         is_ancestor: bool,
     ) -> HelloOutcome {
         let ours = ctx.me().incarnation;

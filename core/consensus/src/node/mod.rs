@@ -259,7 +259,8 @@ impl LocalNode {
     pub(crate) fn answer_probe(
         &mut self,
         to: PeerId,
-        (of, round): (Generation, u64),
+        of: Generation,
+        round: u64,
         surviving: SurvivingState,
     ) {
         if surviving.is_valid() {

@@ -183,7 +183,8 @@ impl Raft {
         ctx: &mut Context,
         now: Instant,
         candidate: Member,
-        (request, pre): (VoteRequest, bool),
+        request: VoteRequest,
+        pre: bool,
         may_vote: bool,
     ) {
         let is_granted = may_vote && self.would_vote(ctx, now, candidate, request, pre);

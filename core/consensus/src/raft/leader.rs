@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smalti_base::time::Instant;
 
 use super::progress::Progress;
-use crate::{Index, Intent, Member, Run, Runs, Term};
+use crate::{Hello, Index, Intent, Member, Run, Term};
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
@@ -149,17 +149,17 @@ impl LeaderState {
     /// Handles a hello from a member of this generation. Returns whether the member's store was
     /// certainly rolled back, so that it must be distrusted under later leaders too.
     ///
-    /// `last` is the leader's last index, and `recovered` is the member's last index at the start
-    /// of `run`.
+    /// `last` and `commit` are the leader's last index and commit index.
     pub(super) fn joined(
         &mut self,
         now: Instant,
         member: Member,
         last: Index,
-        is_new: bool,
-        (run, runs): (Run, &Runs),
-        (recovered, commit): (Index, Index),
+        commit: Index,
+        run: Run,
+        hello: &Hello,
     ) -> bool {
+        let recovered = hello.recovered;
         let progress = self
             .progress
             .entry(member)
@@ -171,7 +171,7 @@ impl LeaderState {
         if progress.run != Some(run) {
             let is_rolled_back = progress
                 .run
-                .is_some_and(|before| runs.lack(run.boot, before));
+                .is_some_and(|before| hello.runs.lack(run.boot, before));
             // Missing uncommitted entries do not prove a rollback, because an unknown leader of a
             // later term may have truncated them.
             is_certain = is_rolled_back || recovered < progress.matched.min(commit);
@@ -180,12 +180,16 @@ impl LeaderState {
             }
             progress.run = Some(run);
         }
-        if is_new {
-            progress.reconnected(last);
-        }
         progress.last_contact = now;
         self.is_review_due = true;
         is_certain
+    }
+
+    /// Restarts the replication to a member that has [joined](Self::joined) in a new run.
+    pub(super) fn reconnected(&mut self, member: Member, last: Index) {
+        if let Some(progress) = self.progress.get_mut(&member) {
+            progress.reconnected(last);
+        }
     }
 
     /// Handles the end of a member's bond or incarnation.

@@ -57,4 +57,5 @@ mod transfer;
 pub(crate) use self::leader::ReadIndexOrigin;
 pub(crate) use self::log::Log;
 pub use self::log_metadata::LogMetadata;
+pub(crate) use self::quiescence::InputKind;
 pub(crate) use self::state::Raft;

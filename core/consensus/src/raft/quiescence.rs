@@ -29,6 +29,15 @@ const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// The maximum time for which a follower waits, regardless of the leader's request.
 const LEADER_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
+/// The effect of an input on a quiescent leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InputKind {
+    /// The input wakes the leader.
+    Waking,
+    /// The input is a timer or a heartbeat reply.
+    Quiet,
+}
+
 /// Rounds `at` up to a multiple of `step`. This aligns the groups that a node leads, so that their
 /// heartbeats share packets.
 fn next_multiple(at: Instant, step: Duration) -> Instant {
@@ -63,8 +72,9 @@ impl LeaderState {
 impl Raft {
     // ---- The leader ----
 
-    /// Records an input. `wakes` is set unless the input is a timer or a heartbeat reply.
-    pub(crate) fn record_input(&mut self, ctx: &Context, now: Instant, wakes: bool) {
+    /// Records an input.
+    pub(crate) fn record_input(&mut self, ctx: &Context, now: Instant, kind: InputKind) {
+        let wakes = kind == InputKind::Waking;
         self.backoff.decay(now, self.config.election_timeout);
         let timeout = self.reply_timeout();
         let RoleState::Leader(leading) = &mut self.state else {
@@ -167,7 +177,9 @@ impl Raft {
         ctx: &mut Context,
         now: Instant,
         from: Member,
-        (term, round, timeout): (Term, u64, Duration),
+        term: Term,
+        round: u64,
+        timeout: Duration,
     ) {
         let peer = ctx.peers.get(&from.peer);
         let is_reachable = peer.is_some_and(|peer| peer.liveness == Liveness::Reachable);

@@ -31,9 +31,13 @@ impl Raft {
         is_new_run: bool,
     ) -> bool {
         let last = self.last().index;
-        let known = (hello.recovered, self.commit);
+        let commit = self.commit;
         let is_certain = self.leader_state_mut().is_some_and(|leading| {
-            leading.joined(now, member, last, is_new_run, (run, &hello.runs), known)
+            let is_certain = leading.joined(now, member, last, commit, run, hello);
+            if is_new_run {
+                leading.reconnected(member, last);
+            }
+            is_certain
         });
         // Safety: the rollback is remembered in later terms, or the member could vote twice in one.
         is_certain && !mutant!(self.config, SuspicionEndsWithTerm)

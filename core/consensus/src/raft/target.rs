@@ -133,7 +133,7 @@ mod tests {
         Some(target(&config, contenders)?.iter().map(letter).collect())
     }
 
-    fn contender((number, letter): (u8, char)) -> Contender {
+    fn contender(number: u8, letter: char) -> Contender {
         Contender {
             member: Member {
                 peer: PeerId::from_bytes([number; 32]),

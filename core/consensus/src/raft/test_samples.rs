@@ -78,9 +78,15 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         machine: Rules::default().machine,
         supported_release: 1,
     };
-    let local = (&identity, &MemberOptions::default());
     let rng = ChaCha8Rng::seed_from_u64(1);
-    let mut ctx = Context::new(Config::default(), local, capabilities, None, rng);
+    let mut ctx = Context::new(
+        Config::default(),
+        &identity,
+        &MemberOptions::default(),
+        capabilities,
+        None,
+        rng,
+    );
     let genesis = Genesis {
         retention: crate::Retention::default(),
         rules: Rules::default(),

@@ -129,11 +129,16 @@ impl Replica {
         owner: SessionOwner,
         state: Box<dyn ReplicatedState>,
     ) -> Self {
-        let settings = (state.is_canonical(), state.encoding_version());
         let machine = state.signature();
         Self {
             state: Some(state),
-            ..Self::without_state(config, owner, machine, settings)
+            ..Self::without_state(
+                config,
+                owner,
+                machine,
+                state.is_canonical(),
+                state.encoding_version(),
+            )
         }
     }
 
@@ -141,7 +146,8 @@ impl Replica {
         config: Config,
         owner: SessionOwner,
         machine: UniqueId,
-        (is_canonical, encoding_version): (bool, u32),
+        is_canonical: bool,
+        encoding_version: u32,
     ) -> Self {
         // These placeholder rules apply until the genesis entry replaces them.
         let rules = Rules::new(0, machine, &config);
@@ -177,12 +183,12 @@ impl Replica {
 
     /// Returns an empty replica without the application's state.
     pub(crate) fn vacant(&self) -> Self {
-        let settings = (self.is_canonical, self.encoding_version);
         Self::without_state(
             self.config.clone(),
             self.owner,
             self.rules.machine,
-            settings,
+            self.is_canonical,
+            self.encoding_version,
         )
         .with_supported_release(self.supported_release)
     }
@@ -602,7 +608,7 @@ impl Replica {
                         .extend(backup(state, &self.effects, backed_up));
                 };
                 self.restoring
-                    .apply(state, context, (id, config), &mut commands, &mut on_replace)
+                    .apply(state, context, id, config, &mut commands, &mut on_replace)
             } else if is_restoring {
                 let mut outputs = OutputsBuilder::default();
                 commands.by_ref().for_each(|_| outputs.push_cancelled());

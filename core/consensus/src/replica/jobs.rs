@@ -34,13 +34,18 @@ pub(crate) struct Capture {
 }
 
 /// The result of a job, which returns the replica that the job has borrowed.
-pub(crate) type FinishedWork = (Box<Replica>, StateOutcome);
+pub(crate) struct FinishedWork {
+    pub(crate) replica: Box<Replica>,
+    pub(crate) outcome: StateOutcome,
+}
 
 pub(crate) enum StateOutcome {
     Applied(Vec<Applied>),
     Restored(Arc<Snapshot>, Result<(), InstallError>),
-    /// Holds whether the initial state was restored.
-    Reset(bool),
+    /// The initial state was restored.
+    Reset,
+    /// The initial state could not be restored.
+    NotReset,
     Captured {
         state: Option<Vec<Bytes>>,
         /// Whether a required backup could not be encoded.
@@ -84,7 +89,10 @@ impl StateWork {
                 let result = replica.install(&snapshot);
                 StateOutcome::Restored(snapshot, result)
             }
-            Self::Reset(initial) => StateOutcome::Reset(replica.restore_state(&initial).is_ok()),
+            Self::Reset(initial) => match replica.restore_state(&initial) {
+                Ok(_) => StateOutcome::Reset,
+                Err(_) => StateOutcome::NotReset,
+            },
             Self::Capture(capture) => {
                 let state = capture.reports_state.then(|| replica.chunks());
                 for entry in &capture.entries {
@@ -125,7 +133,10 @@ impl ComputeWork for StateJob {
     fn run(mut self: Box<Self>) -> Box<dyn Any + Send> {
         self.replica.state().prepare_for_job();
         let outcome = self.work.run(&mut self.replica);
-        Box::<FinishedWork>::new((self.replica, outcome))
+        Box::new(FinishedWork {
+            replica: self.replica,
+            outcome,
+        })
     }
 }
 

@@ -53,7 +53,8 @@ impl PendingRestore {
         &mut self,
         state: &mut dyn ReplicatedState,
         context: ApplyContext,
-        sender: (SessionId, &Config),
+        session: SessionId,
+        config: &Config,
         steps: &mut CommandsIter<'_>,
         on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> Outputs {
@@ -63,7 +64,7 @@ impl PendingRestore {
                 outputs.push_cancelled();
                 continue;
             };
-            let outcome = self.step(state, context, sender, step, on_replace);
+            let outcome = self.step(state, context, session, config, step, on_replace);
             outputs
                 .push_with(|buffer| wire::encode_into(&outcome, buffer))
                 .expect("an outcome can always be encoded");
@@ -75,7 +76,8 @@ impl PendingRestore {
         &mut self,
         state: &mut dyn ReplicatedState,
         context: ApplyContext,
-        (session, config): (SessionId, &Config),
+        session: SessionId,
+        config: &Config,
         step: &[u8],
         on_replace: &mut dyn FnMut(&dyn ReplicatedState),
     ) -> RestoreOutcome {

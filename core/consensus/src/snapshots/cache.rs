@@ -19,6 +19,15 @@ const TTL_GROWTH: u32 = 4;
 /// The maximum TTL.
 const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
+/// The progress of the transfer for which a snapshot is pinned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TransferStage {
+    /// The peer has requested a chunk.
+    Started,
+    /// The peer has only the manifest.
+    Offered,
+}
+
 /// The data that is retained for one peer.
 #[derive(Clone, Copy, Debug)]
 struct Pin {
@@ -147,7 +156,7 @@ impl SnapshotCache {
             it.manifest.position == position && (number as usize) < it.manifest.chunks.len()
         });
         if is_stored {
-            self.pin(now, peer, position, true);
+            self.pin(now, peer, position, TransferStage::Started);
         }
         is_stored
     }
@@ -164,7 +173,7 @@ impl SnapshotCache {
                 }
             });
             peer_ttl.or_insert(self.ttl);
-            self.pin(now, peer, position, false);
+            self.pin(now, peer, position, TransferStage::Offered);
         }
         answer
     }
@@ -185,7 +194,7 @@ impl SnapshotCache {
             .and_then(|snapshot| snapshot.chunks.get(number as usize)?.in_memory())
             .cloned();
         if bytes.is_some() {
-            self.pin(now, peer, position, true);
+            self.pin(now, peer, position, TransferStage::Started);
         }
         Message::Chunk {
             position,
@@ -282,7 +291,8 @@ impl SnapshotCache {
         }
     }
 
-    fn pin(&mut self, now: Instant, peer: PeerId, position: Position, has_started: bool) {
+    fn pin(&mut self, now: Instant, peer: PeerId, position: Position, stage: TransferStage) {
+        let has_started = stage == TransferStage::Started;
         let until = now + self.ttl_of(&peer);
         let needs = position.index.next();
         self.pins.insert(

@@ -280,7 +280,8 @@ impl SnapshotEncoder {
         now: Instant,
         point: Arc<Frozen>,
         destination: Destination,
-        (turn, voters): (u64, u64),
+        turn: u64,
+        voters: u64,
     ) {
         let len = self.costly().map_or(0, |last| last.len);
         let delay = Duration::from_millis(turn * len / BYTES_PER_MILLISECOND);

@@ -27,6 +27,7 @@ use super::encode::{Destination, EncodedPart, Encoding, SnapshotEncoder};
 use super::writer::{SnapshotWriter, stage_snapshot};
 use crate::context::{Context, JobPurpose};
 use crate::events::{EventTracker, SyncPoint};
+use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Frozen, Replica};
 use crate::{DiskLevel, Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary};
@@ -124,7 +125,8 @@ impl SnapshotServer {
         &mut self,
         now: Instant,
         ctx: &mut Context,
-        (log, replica): (&Log, &Replica),
+        log: &Log,
+        replica: &Replica,
         peer: PeerId,
         lowest: Position,
     ) {
@@ -151,7 +153,8 @@ impl SnapshotServer {
         &mut self,
         now: Instant,
         ctx: &mut Context,
-        (log, applier): (&Log, &mut Applier),
+        log: &Log,
+        applier: &mut Applier,
         peer: PeerId,
         above: Option<&Summary>,
     ) {
@@ -178,7 +181,7 @@ impl SnapshotServer {
             Some(_) => None,
         };
         match lowest {
-            Some(lowest) => self.serve_manifest(now, ctx, (log, replica), peer, lowest),
+            Some(lowest) => self.serve_manifest(now, ctx, log, replica, peer, lowest),
             None => ctx.send(peer, Message::Manifest(None)),
         }
     }
@@ -223,19 +226,20 @@ impl SnapshotServer {
         &mut self,
         now: Instant,
         ctx: &mut Context,
-        (raft, applier): (&Raft, &mut Applier),
+        raft: &Raft,
+        applier: &mut Applier,
         events: &mut EventTracker,
     ) {
         let log_bytes = applier.replica().log_bytes();
         let is_in_memory = self.complete_encoding(now, ctx, log_bytes, events);
         if applier.has_state() {
             for (peer, above) in std::mem::take(&mut self.state_requests) {
-                self.serve_state(now, ctx, (raft.log(), applier), peer, above.as_ref());
+                self.serve_state(now, ctx, raft.log(), applier, peer, above.as_ref());
             }
         }
         for (peer, lowest) in std::mem::take(&mut self.waiting) {
             if ctx.peers.contains_key(&peer) {
-                self.serve_manifest(now, ctx, (raft.log(), applier.replica()), peer, lowest);
+                self.serve_manifest(now, ctx, raft.log(), applier.replica(), peer, lowest);
             }
         }
         if is_in_memory {
@@ -244,7 +248,7 @@ impl SnapshotServer {
         self.paused_until.take_if(|until| *until <= now);
         if self.encoder.is_idle() {
             let is_forced = self.force_point(now, ctx, applier);
-            self.begin_encoding(now, ctx, (raft, applier.replica()), events, is_forced);
+            self.begin_encoding(now, ctx, raft, applier.replica(), events, is_forced);
         }
         if self.awaits_turn(ctx, events) {
             return self.encoder.rewind(ctx);
@@ -347,7 +351,8 @@ impl SnapshotServer {
         &mut self,
         now: Instant,
         ctx: &Context,
-        (raft, replica): (&Raft, &Replica),
+        raft: &Raft,
+        replica: &Replica,
         events: &mut EventTracker,
         is_forced: bool,
     ) {
@@ -376,8 +381,13 @@ impl SnapshotServer {
             Destination::Peers(Vec::new())
         };
         let voters = &raft.configuration().voters;
-        let turn = (voters.range(..ctx.me()).count() as u64, voters.len() as u64);
-        self.encoder.begin(now, point, destination, turn);
+        self.encoder.begin(
+            now,
+            point,
+            destination,
+            voters.range(..ctx.me()).count() as u64,
+            voters.len() as u64,
+        );
     }
 
     /// Publishes a completely encoded snapshot. Returns whether its chunks are in memory.
@@ -518,7 +528,7 @@ impl SnapshotServer {
         let memory = replica.log_memory() - latest.map_or(0, |point| point.log_memory());
         let exceeds_budget = memory >= memory_share(ctx).max(self.encoder.last_len());
         if has_shrunk || exceeds_budget || growth >= self.distance(ctx) {
-            raft.record_input(ctx, now, true);
+            raft.record_input(ctx, now, InputKind::Waking);
             raft.append_own(ctx, crate::Payload::SnapshotPoint);
             self.requested_point = raft.last();
         }

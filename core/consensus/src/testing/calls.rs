@@ -6,9 +6,10 @@ use bytes::Bytes;
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::MemberState;
+use super::record::Recorded;
 use super::seen::LastStatus;
 use super::{Generation, GenerationPhase, Index, Outcome, Seal, Version};
+use crate::group::GroupMachine;
 
 /// The state of each generation at the time of a read request. The read must not return an older
 /// state.
@@ -106,7 +107,8 @@ impl Ledger {
     /// requested.
     pub(super) fn read(
         &self,
-        (machine, state): MemberState<'_>,
+        machine: &GroupMachine,
+        state: &dyn Recorded,
         seen: &mut LastStatus,
         version: &Version,
         floor: &ReadFloor,
@@ -140,18 +142,19 @@ impl Ledger {
                 known.sealed
             );
         }
-        agreed.check_acknowledged((machine, state), seen);
+        agreed.check_acknowledged(machine, state, seen);
     }
 
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
     /// `seen` is the status after the member's last step.
     pub(super) fn check_acknowledged(
         &self,
-        (machine, state): MemberState<'_>,
+        machine: &GroupMachine,
+        state: &dyn Recorded,
         seen: &mut LastStatus,
     ) {
         if let Some(agreed) = seen.generation.and_then(|of| self.find(&of)) {
-            agreed.check_acknowledged((machine, state), seen);
+            agreed.check_acknowledged(machine, state, seen);
         }
     }
 }
@@ -160,7 +163,8 @@ impl GenerationHistory {
     /// Checks that a member's state contains all acknowledged commands up to its applied index.
     pub(super) fn check_acknowledged(
         &self,
-        (machine, state): MemberState<'_>,
+        machine: &GroupMachine,
+        state: &dyn Recorded,
         seen: &mut LastStatus,
     ) {
         let status = machine.status();

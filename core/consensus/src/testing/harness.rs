@@ -181,7 +181,7 @@ impl Harness {
         );
         match output {
             Output::Send(to, envelope) if is_honest => {
-                ledger.check_message((*peer, node.starts), *to, envelope, node.durable());
+                ledger.check_message(*peer, node.starts, *to, envelope, node.durable());
             }
             Output::Persist(id, write) => {
                 assert!(node.is_durable, "{peer} is volatile, but writes {write:?}");
@@ -285,8 +285,7 @@ impl Harness {
             }
             for (_, version, floor) in &ready {
                 let state = state.expect("a read needs the state");
-                self.ledger
-                    .read((machine, state), &mut seen, version, floor);
+                self.ledger.read(machine, state, &mut seen, version, floor);
             }
             self.node_mut(&peer).seen = seen;
         }

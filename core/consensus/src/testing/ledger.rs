@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 
 use super::agreed::{Departures, GenerationHistory, RecoveryOrigin};
 use super::image::Image;
-use super::record::{MemberState, Recorded};
+use super::record::Recorded;
 use super::seen::{LastStatus, check_index_order};
 use super::{
     Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Payload, Position,
@@ -194,7 +194,7 @@ impl Ledger {
             seen.check_monotonic(&status);
             check_leader_rules(machine, seen, self.find(&generation));
             if let Some(state) = state {
-                self.check_durable_writes((machine, state), seen);
+                self.check_durable_writes(machine, state, seen);
             }
             let agreed = self.generations.entry(generation);
             let agreed = agreed.or_insert_with(|| GenerationHistory::new(generation));
@@ -202,8 +202,8 @@ impl Ledger {
             let newest = agreed.check_commits(machine, seen, &self.departures);
             agreed.check_election(machine, seen);
             if let Some(state) = state {
-                agreed.check_state((machine, state), seen, &self.never_applied);
-                agreed.check_acknowledged((machine, state), seen);
+                agreed.check_state(machine, state, seen, &self.never_applied);
+                agreed.check_acknowledged(machine, state, seen);
             } else {
                 assert_eq!(
                     status.applied, seen.applied,
@@ -426,7 +426,8 @@ impl GenerationHistory {
 
     fn check_state(
         &mut self,
-        (machine, state): MemberState<'_>,
+        machine: &GroupMachine,
+        state: &dyn Recorded,
         seen: &mut LastStatus,
         never_applied: &BTreeSet<Bytes>,
     ) {

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
-use super::record::MemberState;
+use super::record::Recorded;
 use super::seen::LastStatus;
 use super::{
     Config, Discarded, Entry, Generation, GenerationPhase, Index, Payload, Position, Recovery,
     Seal, Summary,
 };
 use crate::ConflictDecision;
+use crate::group::GroupMachine;
 
 /// The observed seals and reopenings of one generation.
 #[derive(Debug, Default)]
@@ -192,7 +193,8 @@ impl Ledger {
     /// acknowledged writes only on behalf of an operator.
     pub(super) fn check_durable_writes(
         &self,
-        (machine, state): MemberState<'_>,
+        machine: &GroupMachine,
+        state: &dyn Recorded,
         seen: &mut LastStatus,
     ) {
         let status = machine.status();

@@ -11,7 +11,8 @@ impl Ledger {
     /// durable state, or `None` if the node uses volatile storage.
     pub(super) fn check_message(
         &mut self,
-        (from, run): (PeerId, u32),
+        from: PeerId,
+        run: u32,
         to: PeerId,
         envelope: &Envelope,
         disk: Option<&Image>,

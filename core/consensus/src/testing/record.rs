@@ -31,9 +31,6 @@ pub trait Recorded: ReplicatedState {
     fn has(&self, command: &[u8]) -> bool;
 }
 
-/// A member and the state at its applied index.
-pub(super) type MemberState<'a> = (&'a super::GroupMachine, &'a dyn Recorded);
-
 /// Returns the record of `state`, which must be a [`List`] or [`Registers`].
 pub(super) fn recorded(state: &dyn ReplicatedState) -> &dyn Recorded {
     match (state as &dyn Any).downcast_ref::<List>() {

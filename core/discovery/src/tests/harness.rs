@@ -167,7 +167,7 @@ impl TestNetwork {
         }
     }
 
-    fn close_later(&mut self, (node, session): (PeerId, SessionId)) {
+    fn close_later(&mut self, node: PeerId, session: SessionId) {
         let cause = None;
         self.input_later(node, None, Input::SyncClosed { session, cause });
     }
@@ -274,7 +274,7 @@ impl TestNetwork {
             Output::SyncClose { session } => {
                 if let Some((peer, other)) = self.sessions.remove(&(id, session)) {
                     self.sessions.remove(&(peer, other));
-                    self.close_later((peer, other));
+                    self.close_later(peer, other);
                 }
             }
             Output::Probe(peer) => {
@@ -383,7 +383,7 @@ impl TestNetwork {
                 };
                 if !self.can_reach(&id, &peer) {
                     self.sessions.remove(&(id, session));
-                    self.close_later((id, session));
+                    self.close_later(id, session);
                     return;
                 }
                 self.sessions.insert((peer, other), (id, session));

@@ -428,7 +428,8 @@ impl Machine {
         &mut self,
         now: Instant,
         peer: PeerId,
-        (class, version_tag): (TicketClass, TicketVersionTag),
+        class: TicketClass,
+        version_tag: TicketVersionTag,
         tickets: Option<Arc<[Bytes]>>,
     ) {
         let known = self.holders.get_mut(&peer);
@@ -609,7 +610,7 @@ impl smalti_base::Machine for Machine {
                 class,
                 version_tag,
                 tickets,
-            } => self.fetched(now, peer, (class, version_tag), tickets),
+            } => self.fetched(now, peer, class, version_tag, tickets),
             Input::KeysChanged(gate) => {
                 let peers = self.gates.get(&gate).into_iter();
                 let peers: Vec<PeerId> = peers.flat_map(|it| it.peers.keys()).copied().collect();

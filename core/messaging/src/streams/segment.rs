@@ -43,6 +43,15 @@ pub const SEGMENT_LEN: usize = 64 * 1_024;
 /// maximum size.
 pub const FRAME_LEN_MAX: usize = SEGMENT_LEN + HEADER_LEN + SELECTED_HEADER_LEN + DATUM_LEN_MAX;
 
+/// The messages that a segment contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SegmentMode {
+    /// Only those that match criteria, each with the number of skipped messages.
+    Selected,
+    /// All messages of its range.
+    All,
+}
+
 /// An error from parsing or sequencing a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -85,17 +94,18 @@ impl SegmentWriter {
     /// Starts a segment at the end of `out`. Its first message has the sequence number `first`.
     #[must_use]
     pub fn begin(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
-        Self::begin_with_mode(out, first, at, false)
+        Self::begin_with_mode(out, first, at, SegmentMode::All)
     }
 
     /// Starts a selected segment at the end of `out`. `first` is the first sequence number that it
     /// includes or skips.
     #[must_use]
     pub fn begin_selected(out: &mut BytesMut, first: u64, at: WallTime) -> Self {
-        Self::begin_with_mode(out, first, at, true)
+        Self::begin_with_mode(out, first, at, SegmentMode::Selected)
     }
 
-    fn begin_with_mode(out: &mut BytesMut, first: u64, at: WallTime, selected: bool) -> Self {
+    fn begin_with_mode(out: &mut BytesMut, first: u64, at: WallTime, mode: SegmentMode) -> Self {
+        let selected = mode == SegmentMode::Selected;
         let start = out.len();
         out.put_u32_le(0);
         out.put_u64_le(first);
@@ -408,7 +418,7 @@ impl Segment {
     /// # Errors
     /// Returns [`SegmentError`] if the frame is not a valid segment.
     pub fn parse(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
-        Self::parse_with_mode(frame.into(), false)
+        Self::parse_with_mode(frame.into(), SegmentMode::All)
     }
 
     /// Parses a selected segment like [`parse`](Self::parse).
@@ -416,10 +426,11 @@ impl Segment {
     /// # Errors
     /// Returns [`SegmentError`] if the frame is not a valid selected segment.
     pub fn parse_selected(frame: impl Into<Chunks>) -> Result<Self, SegmentError> {
-        Self::parse_with_mode(frame.into(), true)
+        Self::parse_with_mode(frame.into(), SegmentMode::Selected)
     }
 
-    fn parse_with_mode(mut frame: Chunks, selected: bool) -> Result<Self, SegmentError> {
+    fn parse_with_mode(mut frame: Chunks, mode: SegmentMode) -> Result<Self, SegmentError> {
+        let selected = mode == SegmentMode::Selected;
         let len = frame.remaining();
         if len < HEADER_LEN {
             return Err(SegmentError::Malformed { len, count: 0 });
@@ -738,9 +749,9 @@ mod tests {
         #[test]
         fn arbitrary_frames_never_panic(
             frame in prop::collection::vec(any::<u8>(), 0..80),
-            selected: bool,
+            mode in prop::sample::select([SegmentMode::Selected, SegmentMode::All].as_slice()),
         ) {
-            if let Ok(mut segment) = Segment::parse_with_mode(Bytes::from(frame).into(), selected) {
+            if let Ok(mut segment) = Segment::parse_with_mode(Bytes::from(frame).into(), mode) {
                 while segment.take().is_some() {}
                 prop_assert_eq!(segment.len(), 0);
             }

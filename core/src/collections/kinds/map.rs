@@ -113,7 +113,7 @@ impl<K: Key, V: Value> Map<K, V> {
 }
 
 /// Downcasts an entry to its concrete types.
-fn entry<'a, K: Key, V: Value>((key, value): (&'a AnyKey, &'a AnyValue)) -> (&'a K, &'a V) {
+fn entry<'a, K: Key, V: Value>(key: &'a AnyKey, value: &'a AnyValue) -> (&'a K, &'a V) {
     (key.get(), value.get())
 }
 

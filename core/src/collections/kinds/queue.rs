@@ -110,7 +110,9 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
 
 /// Downcasts an entry to its concrete types.
 fn entry<'a, P: Key, K: Key, V: Value>(
-    (priority, key, value): (&'a AnyKey, &'a AnyKey, &'a AnyValue),
+    priority: &'a AnyKey,
+    key: &'a AnyKey,
+    value: &'a AnyValue,
 ) -> (&'a P, &'a K, &'a V) {
     (priority.get(), key.get(), value.get())
 }

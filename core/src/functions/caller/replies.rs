@@ -109,9 +109,9 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
             return None;
         }
         let answer = self.next_answer().await;
-        self.is_finished = !matches!(answer, Ok(HandlerResponse::Reply(_, true)));
+        self.is_finished = !matches!(answer, Ok(HandlerResponse::Reply { is_last: false, .. }));
         let error = match answer {
-            Ok(HandlerResponse::Reply(bytes, _)) => {
+            Ok(HandlerResponse::Reply { payload: bytes, .. }) => {
                 return Some(R::decode(bytes).map_err(CallError::Decode));
             }
             Ok(HandlerResponse::End) => return None,

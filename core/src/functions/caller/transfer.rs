@@ -60,7 +60,7 @@ impl AnsweredAttempt {
 
     pub(super) const fn outcome(&self) -> Outcome<'static> {
         match self.next {
-            Some(HandlerResponse::Reply(..) | HandlerResponse::End) => Outcome::Ok,
+            Some(HandlerResponse::Reply { .. } | HandlerResponse::End) => Outcome::Ok,
             Some(HandlerResponse::Failed(_)) => Outcome::Failed(&"the function returned an error"),
             _ => Outcome::Unknown(&"no reply"),
         }
@@ -100,7 +100,7 @@ impl RunningAttempt {
         result: Result<(HandlerResponse, SentCall), AttemptError>,
     ) -> Result<AnsweredAttempt, AttemptError> {
         self.health = match &result {
-            Ok((HandlerResponse::Reply(..) | HandlerResponse::End, _)) => Health::Succeeded,
+            Ok((HandlerResponse::Reply { .. } | HandlerResponse::End, _)) => Health::Succeeded,
             Ok(_)
             | Err(
                 AttemptError::TimedOut

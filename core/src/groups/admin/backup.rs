@@ -59,7 +59,8 @@ pub(crate) enum BackupRecord {
 impl BackupInfo {
     /// Describes a backup of `state` that contains the `events`.
     pub(in crate::groups) fn new(
-        (group, name): (GroupId, &str),
+        group: GroupId,
+        name: &str,
         machine: UniqueId,
         taken: WallTime,
         state: &Replaced,
@@ -422,9 +423,15 @@ mod tests {
             effects: Bytes::new(),
             state: vec![Bytes::from("first"), Bytes::from("second")],
         };
-        let group = (GroupId::named(name), name);
         let machine = UniqueId::from("machine");
-        let info = BackupInfo::new(group, machine, WallTime::from_micros(5), &state, 0..0);
+        let info = BackupInfo::new(
+            GroupId::named(name),
+            name,
+            machine,
+            WallTime::from_micros(5),
+            &state,
+            0..0,
+        );
         let bytes = info.encode_with(state.state).to_vec();
         (info, bytes)
     }

@@ -84,7 +84,7 @@ impl Groups {
         });
         let (name, (machine, frozen, replaced, (lineage, first))) = read.await?;
         let events = first..lineage.end();
-        let info = BackupInfo::new((group, &name), machine, taken, &replaced, events);
+        let info = BackupInfo::new(group, &name, machine, taken, &replaced, events);
         let mut encoder = BackupEncoder::new(&info);
         // Creating the iterator may already encode the state.
         let chunks = std::iter::once_with(move || frozen.chunks(CHUNK_LEN));

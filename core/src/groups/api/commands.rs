@@ -176,8 +176,14 @@ impl CommandQueue {
         };
         // The worker returns the permits when it answers the request.
         permit.forget();
-        let limits = (cost, self.command_timeout);
-        Self::submit(&self.events, &self.tasks, commands, term, limits)
+        Self::submit(
+            &self.events,
+            &self.tasks,
+            commands,
+            term,
+            cost,
+            self.command_timeout,
+        )
     }
 
     /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
@@ -187,7 +193,8 @@ impl CommandQueue {
         tasks: &Tasks,
         commands: Commands,
         term: Option<Term>,
-        (cost, timeout): (usize, Duration),
+        cost: usize,
+        timeout: Duration,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
@@ -205,7 +212,8 @@ impl CommandQueue {
     pub(in crate::groups) async fn query<R>(
         &self,
         consistency: Consistency,
-        (query, answer): (Query, oneshot::ReplyReceiver<Result<R, QueryError>>),
+        query: Query,
+        answer: oneshot::ReplyReceiver<Result<R, QueryError>>,
     ) -> Result<R, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.name));
         // If the group has stopped, the query is dropped and `answer` fails.
@@ -229,7 +237,7 @@ impl CommandQueue {
         let (reply, answer) = oneshot::channel();
         // The caller may have dropped its future.
         let query: Query = Box::new(move |state| drop(reply.send(state.map(drop))));
-        self.query(Consistency::Strong, (query, answer)).await
+        self.query(Consistency::Strong, query, answer).await
     }
 
     pub(crate) fn stop_reason(&self) -> Stopped {

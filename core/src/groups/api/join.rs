@@ -258,7 +258,7 @@ impl JoinOptions {
             departure_window: node.departure_window,
             after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
         };
-        let member = Arc::new(self.member(&registration, &parts, (event_store, shared)));
+        let member = Arc::new(self.member(&registration, &parts, event_store, shared));
         if let Some(joined) = self.groups.members().get_mut(&group) {
             joined.running = Some(member.clone());
         }
@@ -454,7 +454,8 @@ impl JoinOptions {
         &self,
         registration: &Registration,
         parts: &GroupWorkerParts,
-        (outputs, shared): (Arc<EventStore>, Option<Arc<dyn Any + Send + Sync>>),
+        outputs: Arc<EventStore>,
+        shared: Option<Arc<dyn Any + Send + Sync>>,
     ) -> LocalMember {
         let queue = CommandQueue {
             name: registration.name.clone(),

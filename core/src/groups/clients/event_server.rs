@@ -36,7 +36,8 @@ fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
 async fn resolve(
     groups: &Groups,
     store: &EventStore,
-    (group, mut start): (GroupId, EventStart),
+    group: GroupId,
+    mut start: EventStart,
 ) -> Result<(EventPosition, EventStatus), GatewayRefusal> {
     // Safety: only the epoch shows that a recovery or a restore has reused the offsets.
     if let EventStart::At(position) = &mut start
@@ -110,13 +111,14 @@ fn select(batches: &[EventBatch], filter: &KeyFilter) -> Option<FilteredEvents> 
 pub(super) async fn send_events(
     groups: &Groups,
     store: Arc<EventStore>,
-    (group, start): (GroupId, EventStart),
+    group: GroupId,
+    start: EventStart,
     filter: Option<&KeyFilter>,
     sender: &mut LinkSender<ClientProtocol>,
     charge: impl Fn(usize),
 ) -> Result<GatewayRefusal, LinkError> {
     sender.flush().await?;
-    let (start, started) = match resolve(groups, &store, (group, start)).await {
+    let (start, started) = match resolve(groups, &store, group, start).await {
         Ok(resolved) => resolved,
         Err(refusal) => return Ok(refusal),
     };

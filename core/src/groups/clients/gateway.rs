@@ -57,6 +57,17 @@ pub(super) fn check_health(
         .ok_or(GatewayRefusal::Unavailable)
 }
 
+/// A client whose request a member has accepted.
+#[derive(Clone, Copy)]
+pub(super) struct AcceptedClient {
+    pub(super) id: ClientId,
+    pub(super) peer: PeerId,
+    pub(super) group: GroupId,
+    pub(super) may_write: bool,
+    /// Whether the client also accepts a member without a leader.
+    pub(super) allows_stale: bool,
+}
+
 /// The stream of one client, which is registered with the member until it is dropped.
 pub(super) struct GatewayStream {
     groups: Groups,
@@ -78,10 +89,17 @@ pub(super) struct GatewayStream {
 impl GatewayStream {
     pub(super) fn new(
         groups: &Groups,
-        (group, allows_stale): (GroupId, bool),
-        (member, service): (Arc<CommandQueue>, Arc<dyn ClientService>),
-        (id, peer, may_write): (ClientId, PeerId, bool),
+        member: Arc<CommandQueue>,
+        service: Arc<dyn ClientService>,
+        client: AcceptedClient,
     ) -> Self {
+        let AcceptedClient {
+            id,
+            peer,
+            group,
+            may_write,
+            allows_stale,
+        } = client;
         let (messages, reports) = mpsc::unbounded_channel();
         let connected = ClientEvent::Connected {
             peer,
@@ -112,10 +130,8 @@ impl GatewayStream {
     /// receives the number of buffered bytes.
     pub(super) async fn run(
         mut self,
-        (sender, receiver): (
-            &mut LinkSender<ClientProtocol>,
-            &mut LinkReceiver<ClientProtocol>,
-        ),
+        sender: &mut LinkSender<ClientProtocol>,
+        receiver: &mut LinkReceiver<ClientProtocol>,
         charge: impl Fn(usize),
     ) -> Result<GatewayRefusal, LinkError> {
         let runtime = self.member.tasks.runtime().clone();
@@ -148,8 +164,7 @@ impl GatewayStream {
                 },
                 _ = timer.until(Some((self.machine.poll_timeout(), "health of a gateway"))) => {
                     let health = self.health();
-                    let buffers = (sender.unsent(), receiver.buffered());
-                    if let Err(refusal) = self.machine.check(runtime.now(), health, buffers) {
+                    if let Err(refusal) = self.machine.check(runtime.now(), health, sender.unsent(), receiver.buffered()) {
                         return Ok(refusal);
                     }
                     self.watches.iter_mut().for_each(|watches| watches.request_progress());

@@ -16,7 +16,7 @@ use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{AdminSession, MemberProof};
 
 use super::event_server::send_events;
-use super::gateway::{GatewayStream, check_health};
+use super::gateway::{AcceptedClient, GatewayStream, check_health};
 use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::Stopped;
@@ -81,7 +81,7 @@ pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
     let streams = Arc::new(AtomicU64::new(0));
     let respond = |link, request, permit| async move {
         let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
-        if let Err(error) = respond(&groups, (id, link), &request, permit).await {
+        if let Err(error) = respond(&groups, id, link, &request, permit).await {
             tracing::debug!(%error, "stream of a client ended");
         }
     };
@@ -92,7 +92,8 @@ pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
 /// Checks the credentials of `peer`. Returns this node's proof, and the group's ticket gate.
 async fn authorize(
     groups: &Groups,
-    (peer, session): (PeerId, &AdminSession),
+    peer: PeerId,
+    session: &AdminSession,
     request: &ClientRequest,
 ) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
     let keyring = groups.keyring(request.group);
@@ -117,7 +118,8 @@ async fn authorize(
 
 async fn respond(
     groups: &Groups,
-    (id, link): (ClientId, Link<ClientProtocol>),
+    id: ClientId,
+    link: Link<ClientProtocol>,
     request: &ClientRequest,
     permit: Permit,
 ) -> Result<(), LinkError> {
@@ -125,7 +127,7 @@ async fn respond(
     let group = request.group;
     let (mut sender, mut receiver) = link.split();
     let session = session(groups, &**sender.connection(), group)?;
-    let authorized = authorize(groups, (peer, &session), request).await;
+    let authorized = authorize(groups, peer, &session, request).await;
     let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
     queue(&mut sender, &answer)?;
     if let Ok((accepted, gate)) = authorized {
@@ -146,13 +148,18 @@ async fn respond(
                 (Service::Events(start, filter), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),
-                    end = send_events(groups, store, (group, *start), filter.as_ref(), &mut sender, charge) => end,
+                    end = send_events(groups, store, group, *start, filter.as_ref(), &mut sender, charge) => end,
                 },
-                (Service::Gateway { allows_stale }, _, Some(service)) => {
-                    let client = (id, peer, accepted.may_write);
-                    let stream =
-                        GatewayStream::new(groups, (group, *allows_stale), service, client);
-                    stream.run((&mut sender, &mut receiver), charge).await
+                (Service::Gateway { allows_stale }, _, Some((member, service))) => {
+                    let client = AcceptedClient {
+                        id,
+                        peer,
+                        group,
+                        may_write: accepted.may_write,
+                        allows_stale: *allows_stale,
+                    };
+                    let stream = GatewayStream::new(groups, member, service, client);
+                    stream.run(&mut sender, &mut receiver, charge).await
                 }
                 _ => Ok(GatewayRefusal::Unavailable),
             }

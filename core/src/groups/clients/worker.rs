@@ -236,7 +236,7 @@ impl ClientWorker {
         } = event
         {
             let count = commands.count() as usize;
-            let first = self.calls.open((now, sent, timeout), count, cost, reply);
+            let first = self.calls.open(now, sent, timeout, count, cost, reply);
             if let Err(rejection) = self.machine.execute(first, commands) {
                 self.reject(first, count, &rejection);
             }

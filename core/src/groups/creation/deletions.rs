@@ -16,7 +16,8 @@ use crate::tickets::Gate;
 /// returns.
 pub(super) async fn authorize(
     mut pending: Vec<(PeerId, Deletions)>,
-    (group, gate): (GroupId, Gate),
+    group: GroupId,
+    gate: Gate,
     tasks: Tasks,
     creation: Creation,
 ) {

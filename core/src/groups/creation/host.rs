@@ -214,7 +214,7 @@ impl CreationHost {
             };
             let tasks = self.tasks.clone();
             let creation = self.creation.clone();
-            let check = deletions::authorize(claims, (id, gate), tasks, creation);
+            let check = deletions::authorize(claims, id, gate, tasks, creation);
             let cancel = CancellationToken::new();
             group.checking = Some(cancel.clone().drop_guard());
             self.tasks.spawn("authorize deletion", async move {
@@ -245,7 +245,7 @@ impl CreationHost {
     }
 }
 
-const fn closed((peer, role): (PeerId, LinkRole)) -> Input {
+const fn closed(peer: PeerId, role: LinkRole) -> Input {
     match role {
         LinkRole::Client => Input::Disconnected(peer),
         LinkRole::Registrar => Input::SessionClosed(peer),

@@ -211,7 +211,10 @@ impl Creation {
 
 fn list_entry(peer: &BootstrapPeer) -> ListEntry {
     match peer.id {
-        Some(id) => ListEntry::Peer(id, !peer.hosts.is_empty()),
+        Some(id) => ListEntry::Peer {
+            id,
+            has_name: !peer.hosts.is_empty(),
+        },
         None if peer.addresses.is_empty() => ListEntry::Names(peer.hosts.clone()),
         None => ListEntry::Addresses(peer.addresses.clone()),
     }

@@ -138,7 +138,9 @@ impl PendingCalls {
     /// without an outcome after twice that time.
     pub(in crate::groups) fn open(
         &mut self,
-        (now, sent, timeout): (Instant, Instant, Duration),
+        now: Instant,
+        sent: Instant,
+        timeout: Duration,
         count: usize,
         cost: usize,
         reply: oneshot::Sender<Outcomes>,
@@ -256,7 +258,7 @@ mod tests {
     ) -> (Vec<CallId>, oneshot::ReplyReceiver<Outcomes>) {
         let (reply, answer) = oneshot::channel();
         let now = Instant::ZERO + SECOND * at as u32;
-        let first = calls.open((now, now, SECOND), count, count, reply).0;
+        let first = calls.open(now, now, SECOND, count, count, reply).0;
         ((first..first + count as u64).map(CallId).collect(), answer)
     }
 
@@ -350,7 +352,7 @@ mod tests {
     fn a_later_request_with_a_shorter_timeout_times_out_first() {
         let mut calls = calls();
         let now = Instant::ZERO;
-        let slow = calls.open((now, now, 10 * SECOND), 1, 1, oneshot::channel().0);
+        let slow = calls.open(now, now, 10 * SECOND, 1, 1, oneshot::channel().0);
         let (fast, _answer) = open(&mut calls, 0, 1);
         assert_eq!(calls.handle_timeout(now + SECOND), fast);
         assert_eq!(calls.handle_timeout(now + 2 * SECOND), []);

@@ -26,8 +26,11 @@ const SLOW_APPLY: Duration = Duration::from_millis(250);
 /// The interval at which the progress of a transfer is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A job with its result, which is `None` if the job has panicked or was not run.
-pub(super) type FinishedJob = (JobId, Option<JobResult>);
+pub(super) struct FinishedJob {
+    id: JobId,
+    /// `None` if the job has panicked or was not run.
+    result: Option<JobResult>,
+}
 
 /// The jobs of a group.
 #[derive(Default)]
@@ -129,7 +132,12 @@ impl GroupWorker {
         } else {
             &mut self.jobs.reading
         };
-        jobs.push(Box::pin(async move { (id, job.await) }));
+        jobs.push(Box::pin(async move {
+            FinishedJob {
+                id,
+                result: job.await,
+            }
+        }));
     }
 
     /// Starts the job that holds the state. Returns whether the job was cheap and has finished.
@@ -139,11 +147,19 @@ impl GroupWorker {
         };
         self.jobs.applying = Some((id, self.now()));
         if job.cost() <= self.config().inline_bytes_max && !self.config().blocking_apply {
-            self.job_finished((id, Some(job.run())));
+            self.job_finished(FinishedJob {
+                id,
+                result: Some(job.run()),
+            });
             return true;
         }
         let job = self.compute("group: apply", job);
-        let job = Box::pin(async move { (id, job.await) });
+        let job = Box::pin(async move {
+            FinishedJob {
+                id,
+                result: job.await,
+            }
+        });
         self.jobs.writing.push(job);
         false
     }
@@ -162,8 +178,14 @@ impl GroupWorker {
         let parts = &self.parts;
         let runtime = parts.tasks.runtime();
         let disk = parts.data_dir.clone();
-        let group = (parts.group, &*parts.name);
-        let info = BackupInfo::new(group, self.signature, runtime.wall(), &replaced, 0..0);
+        let info = BackupInfo::new(
+            parts.group,
+            &parts.name,
+            self.signature,
+            runtime.wall(),
+            &replaced,
+            0..0,
+        );
         let len: u64 = replaced.state.iter().map(|chunk| chunk.len() as u64).sum();
         let write = Arc::new(move || {
             let disk = disk.as_ref().ok_or(io::ErrorKind::NotFound)?;
@@ -233,7 +255,7 @@ impl GroupWorker {
         })
     }
 
-    pub(super) fn job_finished(&mut self, (id, result): FinishedJob) {
+    pub(super) fn job_finished(&mut self, FinishedJob { id, result }: FinishedJob) {
         let now = self.read_clocks();
         if let Some((_, started)) = self.jobs.applying.take_if(|(job, _)| *job == id) {
             self.parts.meter.applies.record(now.since(started), 1);

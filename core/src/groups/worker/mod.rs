@@ -342,8 +342,15 @@ impl GroupWorker {
                 sent,
                 timeout,
             } => {
-                self.execute((now, sent, timeout), (commands, term), cost, reply);
-                return;
+                let count = commands.count() as usize;
+                if let Some(outcome) = injected_failure(count) {
+                    return self.reject_commands(count, cost, reply, &outcome);
+                }
+                let first = self.calls.open(now, sent, timeout, count, cost, reply);
+                match term {
+                    Some(term) => Input::ExecuteInTerm(term, first, commands),
+                    None => Input::ExecuteMany(first, commands),
+                }
             }
             Event::Query {
                 query,
@@ -435,25 +442,6 @@ impl GroupWorker {
             self.lag = (now, BuggifyPoint::LaggingReplica.fires());
         }
         self.lag.1 && now < self.lag.0 + LAG
-    }
-
-    fn execute(
-        &mut self,
-        (now, sent, timeout): (Instant, Instant, Duration),
-        (commands, term): (Commands, Option<Term>),
-        cost: usize,
-        reply: oneshot::Sender<Outcomes>,
-    ) {
-        let count = commands.count() as usize;
-        if let Some(outcome) = injected_failure(count) {
-            return self.reject_commands(count, cost, reply, &outcome);
-        }
-        let first = self.calls.open((now, sent, timeout), count, cost, reply);
-        let input = match term {
-            Some(term) => Input::ExecuteInTerm(term, first, commands),
-            None => Input::ExecuteMany(first, commands),
-        };
-        self.parts.machine.handle(now, input);
     }
 
     /// Answers `count` commands that were not submitted, and returns their `cost` to the budget.

@@ -70,7 +70,7 @@ impl NodeResources {
     }
 
     /// Sets the snapshot that `group` is saving, and whether it lacks the space for a download.
-    pub(super) fn set_snapshots(&self, group: GroupId, (index, is_cramped): (Option<Index>, bool)) {
+    pub(super) fn set_snapshots(&self, group: GroupId, index: Option<Index>, is_cramped: bool) {
         self.cramped.send_if_modified(|cramped| match is_cramped {
             true => cramped.insert(group),
             false => cramped.remove(&group),

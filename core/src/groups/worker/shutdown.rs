@@ -15,7 +15,7 @@ impl GroupWorker {
         self.parts.resources.set_demand(self.parts.group, 0);
         self.parts
             .resources
-            .set_snapshots(self.parts.group, (None, false));
+            .set_snapshots(self.parts.group, None, false);
         // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
         // in that case.
         let is_volatile = self.config().storage == consensus::Storage::InMemory;

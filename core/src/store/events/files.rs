@@ -26,6 +26,15 @@ const UNSYNCED_MAX: u64 = 4 << 20;
 /// An upper bound on the size of a batch in bytes.
 const BATCH_LEN_MAX: u64 = EVENT_LEN_MAX as u64 + (1 << 20);
 
+/// The state in which a flush leaves the written events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Durability {
+    /// They survive a power failure.
+    Synced,
+    /// They are readable.
+    Written,
+}
+
 /// Returns the prefix of the names of a group's files.
 fn prefix(group: GroupId) -> String {
     format!("events-{group}-")
@@ -136,7 +145,10 @@ impl EventFiles {
             if write.sync && write.copied.is_empty() {
                 self.close(EventOrigin::Copied)?;
             }
-            self.flush(write.sync)?;
+            self.flush(match write.sync {
+                true => Durability::Synced,
+                false => Durability::Written,
+            })?;
             self.trim(write)?;
             self.remove_foreign(write)?;
         }
@@ -169,7 +181,7 @@ impl EventFiles {
 
     pub(crate) fn run_scheduled_sync(&mut self) -> io::Result<()> {
         self.is_sync_scheduled = false;
-        self.flush(true)
+        self.flush(Durability::Synced)
     }
 
     // ---- Opening ----
@@ -241,7 +253,7 @@ impl EventFiles {
         let mut next = batch.first;
         while let Some(rest) = batch.slice(next, u64::MAX) {
             let stored = if next < self.end {
-                self.flush(false)?;
+                self.flush(Durability::Written)?;
                 read_range(
                     &*self.disk,
                     &self.files,
@@ -308,7 +320,7 @@ impl EventFiles {
             }
         };
         if open.writer.unsynced_len() >= UNSYNCED_MAX {
-            open.flush(true)?;
+            open.flush(Durability::Synced)?;
         }
         open.info.range.end = batch.end();
         open.info.newest = elapsed;
@@ -353,12 +365,16 @@ impl EventFiles {
         open.any(|open| open.writer.unsynced_len() > 0)
     }
 
-    /// Writes the appended events. If `sync` is set, also makes all events durable.
-    fn flush(&mut self, sync: bool) -> io::Result<()> {
+    /// Writes the appended events.
+    fn flush(&mut self, durability: Durability) -> io::Result<()> {
         for origin in [EventOrigin::Emitted, EventOrigin::Copied] {
             if let Some(open) = &mut self.appending[origin as usize] {
                 // Syncing a file in memory only releases the writer's copy of the bytes.
-                open.flush(sync || !self.is_durable)?;
+                open.flush(if self.is_durable {
+                    durability
+                } else {
+                    Durability::Synced
+                })?;
                 let info = open.info.clone();
                 self.insert(info);
             }
@@ -370,7 +386,7 @@ impl EventFiles {
         let Some(open) = &mut self.appending[origin as usize] else {
             return Ok(());
         };
-        open.flush(true)?;
+        open.flush(Durability::Synced)?;
         let info = open.info.clone();
         self.complete(info)?;
         self.appending[origin as usize] = None;
@@ -480,7 +496,7 @@ impl EventFiles {
         if sets_aside {
             let mut open = self.appending.iter_mut().flatten();
             if let Some(open) = open.find(|open| is_file(open)) {
-                open.flush(true)?;
+                open.flush(Durability::Synced)?;
             }
             let name = format!("{}.discarded", file.name());
             unless_missing(self.disk.rename(&file.name(), &name))?;
@@ -502,9 +518,9 @@ impl EventFiles {
 }
 
 impl OpenFile {
-    fn flush(&mut self, sync: bool) -> io::Result<()> {
+    fn flush(&mut self, durability: Durability) -> io::Result<()> {
         match &self.file {
-            Some(file) if sync => self.writer.sync(&**file)?,
+            Some(file) if durability == Durability::Synced => self.writer.sync(&**file)?,
             Some(file) => self.writer.flush(&**file)?,
             None => {}
         }

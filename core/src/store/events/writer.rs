@@ -41,7 +41,8 @@ impl EventStore {
     /// Creates an empty store and its writer. `disk` is `None` for an in-memory group.
     pub(crate) fn new(
         tasks: &Tasks,
-        (group, name): (GroupId, Arc<str>),
+        group: GroupId,
+        name: Arc<str>,
         disk: Option<Arc<dyn Disk>>,
         budget: &EventBudget,
         report_damage: DamageReporter,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
@@ -104,7 +105,7 @@ impl WalScan {
             if let WalRecord::Commit { start, heads } = &record {
                 segment.end = end;
                 for (from, to) in std::mem::take(&mut gaps) {
-                    self.attribute_gap(number, (from, to), *start, heads);
+                    self.attribute_gap(number, from..to, *start, heads);
                 }
             }
             let location = Location {
@@ -140,11 +141,11 @@ impl WalScan {
     }
 
     /// Records a damaged range that precedes the end of the commit with this `start` and `heads`.
-    fn attribute_gap(&mut self, segment: u64, gap: (u64, u64), start: u64, heads: &[GroupTag]) {
-        if gap.0 < start {
-            self.record_gap(segment, gap.0, gap.1.min(start));
+    fn attribute_gap(&mut self, segment: u64, gap: Range<u64>, start: u64, heads: &[GroupTag]) {
+        if gap.start < start {
+            self.record_gap(segment, gap.start, gap.end.min(start));
         }
-        if gap.1 > start {
+        if gap.end > start {
             let position = WalPosition {
                 segment,
                 offset: start,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use smalti::Consistency;
 use smalti::collections::{Lagged, Version};
 use smalti_base::value::to_json;
-use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row};
+use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row, RowQuery};
 
 use super::element::find_key;
 use super::{CollectionArguments, GetArguments, Line, collection, connect, failed, finish};
@@ -66,13 +66,16 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
         }
         let limit = get.and_then(|options| options.limit).unwrap_or(usize::MAX);
         let contents = client
-            .rows(keys.clone(), limit, with_values)
+            .rows(RowQuery {
+                with_values,
+                ..RowQuery::keys(keys.clone(), limit)
+            })
             .await
             .map_err(failed)?;
         let print = |rows: &[Row], version| {
             rows.iter().try_for_each(|row| {
                 let value = row.value.as_deref().filter(|_| with_values).map(to_json);
-                row_line(row, client.kind(), (watch, version))
+                row_line(row, client.kind(), watch, version)
                     .with("value", value)
                     .print()
             })
@@ -105,7 +108,10 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
                 Ok(None) => return changes.stop_reason().map(lost).map_or(Ok(true), Err),
                 // A watch waits indefinitely, but a read reports why no member answers.
                 Err(_) if gateway.peer().is_none() => {
-                    client.rows(keys.clone(), 0, false).await.map_err(lost)?;
+                    client
+                        .rows(RowQuery::keys(keys.clone(), 0))
+                        .await
+                        .map_err(lost)?;
                 }
                 Err(_) => {}
             }
@@ -118,7 +124,7 @@ fn with_version(line: Line, version: Option<Version>) -> Line {
     line.with("version", version.map(|it| it.index.0))
 }
 
-fn row_line(row: &Row, kind: CollectionKind, (watch, version): (bool, Option<Version>)) -> Line {
+fn row_line(row: &Row, kind: CollectionKind, watch: bool, version: Option<Version>) -> Line {
     let (event, numbers) = match row.kind {
         ChangeKind::Put => ("put", vec![]),
         ChangeKind::Remove => ("remove", vec![]),

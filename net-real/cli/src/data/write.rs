@@ -115,7 +115,8 @@ pub(crate) async fn put(
 pub(crate) async fn remove(
     name: &str,
     arguments: WriteArguments,
-    (key, range): (Option<String>, RangeArguments),
+    key: Option<String>,
+    range: RangeArguments,
 ) -> Result<bool, Failure> {
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;

@@ -131,7 +131,7 @@ pub(super) async fn create(
     }
     let len = if options.is_piped() {
         let out = &mut tokio::io::stdout();
-        write_all(observer, options, &sources, &mut missing, (out, None)).await?
+        write_all(observer, options, &sources, &mut missing, out, None).await?
     } else {
         let failed = |error| Failure::Impossible(format!("failed to write {shown}: {error}"));
         let (mut file, partial) = PartialFile::create(options.file).map_err(failed)?;
@@ -141,7 +141,8 @@ pub(super) async fn create(
             options,
             &sources,
             &mut missing,
-            (&mut file, Some(&shared)),
+            &mut file,
+            Some(&shared),
         )
         .await?;
         file.sync_all().await.map_err(failed)?;
@@ -218,7 +219,8 @@ async fn write_all(
     options: BackupOptions<'_>,
     sources: &[Source],
     missing: &mut Vec<String>,
-    (out, file): (&mut (dyn AsyncWrite + Send + Unpin), Option<&File>),
+    out: &mut (dyn AsyncWrite + Send + Unpin),
+    file: Option<&File>,
 ) -> Result<u64, Failure> {
     let unwritable = |error| Failure::Impossible(format!("failed to write the backup: {error}"));
     let mut total = 0;

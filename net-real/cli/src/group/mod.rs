@@ -42,7 +42,7 @@ pub(crate) const UNCHECKED_TICKETS: &str = "the group requires tickets, but the 
     not verified; pass the issuer's public key with --ticket-key, or pass --no-ticket-check";
 
 /// Runs a group command, and returns whether it completed.
-pub(crate) async fn run((arguments, action): (OperatorArguments, Action)) -> Result<bool, Failure> {
+pub(crate) async fn run(arguments: OperatorArguments, action: Action) -> Result<bool, Failure> {
     let OperatorArguments {
         observer,
         write_key,

@@ -38,9 +38,11 @@ struct Destination {
 
 enum Step {
     SendTo(PeerId),
-    /// The group is a log that has messages, presumably from an earlier run of the command. The
-    /// value specifies whether they end at the same offset as those of the backup.
-    Skip(bool),
+    /// The group is a log that has messages, presumably from an earlier run of the command.
+    Skip {
+        /// Whether the messages end at the same offset as those of the backup.
+        is_restored: bool,
+    },
 }
 
 /// Replaces the state of the selected groups with the contents of a backup.
@@ -285,7 +287,9 @@ async fn plan(
         print_line(&format!(
             "log {name} already has messages, and will not be changed."
         ))?;
-        let step = Step::Skip(end == info.events().end);
+        let step = Step::Skip {
+            is_restored: end == info.events().end,
+        };
         return Ok(Some(Destination { target, name, step }));
     }
     let peer = match (leader(group), candidate(group)) {
@@ -314,7 +318,7 @@ async fn send(
 ) -> Result<bool, Failure> {
     let peer = match step {
         Step::SendTo(peer) => peer,
-        Step::Skip(is_restored) => {
+        Step::Skip { is_restored } => {
             let failed = |error| Failure::Impossible(format!("group {name}: {error}"));
             backup.verify().await.map_err(failed)?;
             match is_restored {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use smalti::{Consistency, PeerId};
 use smalti_base::text::escape_within;
 use smalti_base::value::{decode, to_json};
-use smalti_core::internal::raw::{CollectionKind, RawClient};
+use smalti_core::internal::raw::{CollectionKind, RawClient, RowQuery};
 
 use crate::Failure;
 use crate::data::source;
@@ -40,7 +40,7 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
         let id = group.id.to_string();
         let mut leases = Leases::default();
         let result = smalti::select! {
-            result = read(observer, (&id, group.leader.is_some()), credentials, &mut leases.held) => result,
+            result = read(observer, &id, group.leader.is_some(), credentials, &mut leases.held) => result,
             () = observer.sleep(TIMEOUT) => Err(Failure::Impossible("timed out".to_owned())),
         };
         match result {
@@ -55,7 +55,8 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
 /// Appends the held leases to `held`, and returns whether the list is complete.
 async fn read(
     observer: &Observer,
-    (group, has_leader): (&str, bool),
+    group: &str,
+    has_leader: bool,
     credentials: &Credentials,
     held: &mut Vec<Lease>,
 ) -> Result<bool, Failure> {
@@ -68,7 +69,7 @@ async fn read(
         return Ok(false);
     };
     let rows = client
-        .rows((Unbounded, Unbounded), LEASES_MAX + 1, true)
+        .rows(RowQuery::entries((Unbounded, Unbounded), LEASES_MAX + 1))
         .await
         .map_err(|error| failed(&error))?;
     for row in rows.iter().take(LEASES_MAX) {

@@ -65,8 +65,10 @@ impl Cluster {
 
 /// Runs `test` once the given numbers of writers and readers are online and idle.
 fn run<F: Future<Output = AppResult> + 'static>(
-    (writers, writing): (usize, &CollectionConfig),
-    (readers, reading): (usize, &CollectionConfig),
+    writers: usize,
+    writing: &CollectionConfig,
+    readers: usize,
+    reading: &CollectionConfig,
     test: impl Fn(Control, Cluster) -> F + 'static,
 ) {
     let cluster = Cluster::default();
@@ -111,7 +113,7 @@ fn idle_rate(readers: usize) -> u64 {
     let config = CollectionConfig::default();
     let rate = Rc::new(Cell::new(0));
     let result = rate.clone();
-    run((3, &config), (readers, &config), move |control, _| {
+    run(3, &config, readers, &config, move |control, _| {
         let rate = rate.clone();
         async move {
             let sent = || (0..readers).map(|number| control.bytes_sent(&format!("r{number}")));
@@ -134,7 +136,7 @@ fn idle_traffic_of_a_reader_does_not_grow_with_the_readers() {
 #[test]
 fn a_failover_creates_no_bonds_between_readers() {
     let config = CollectionConfig::default();
-    run((3, &config), (3, &config), |control, cluster| async move {
+    run(3, &config, 3, &config, |control, cluster| async move {
         assert_eq!(cluster.replicas(), [4; 3]);
         let mut writers = WRITERS.into_iter();
         assert!(
@@ -155,7 +157,7 @@ fn a_failover_creates_no_bonds_between_readers() {
 
 fn assert_recovers_from_the_best_reader(config: ConsensusConfig) {
     let config = with(config).with_recover_after(SECOND);
-    run((3, &config), (3, &config), |control, cluster| async move {
+    run(3, &config, 3, &config, |control, cluster| async move {
         control.partition(WRITERS, ["r0", "r1"]);
         cluster.writer("w0").insert(1, 1).await?;
         sleep(SECOND / 4).await;
@@ -190,7 +192,7 @@ fn readers_recover_from_the_best_log_after_all_writers_have_failed() {
 
 fn assert_recovers_once_after_the_last_writer(config: ConsensusConfig) {
     let config = with(config);
-    run((1, &config), (4, &config), |_, cluster| async move {
+    run(1, &config, 4, &config, |_, cluster| async move {
         let writer = cluster.writer("w0");
         writer.insert(1, 1).await?;
         writer.leave().await?;
@@ -218,7 +220,7 @@ fn readers_recover_once_after_the_last_writer_has_left() {
 #[test]
 fn a_reader_without_the_leader_catches_up_and_becomes_a_leaf_again() {
     let config = CollectionConfig::default();
-    run((3, &config), (2, &config), |control, cluster| async move {
+    run(3, &config, 2, &config, |control, cluster| async move {
         control.partition(WRITERS, "r0");
         sleep(40 * SECOND).await;
         cluster.writer("w0").insert(1, 1).await?;
@@ -235,7 +237,7 @@ fn a_reader_without_the_leader_catches_up_and_becomes_a_leaf_again() {
 
 fn assert_readers_count_as_replicas(config: ConsensusConfig) {
     let config = with(config);
-    run((5, &config), (2, &config), |control, cluster| async move {
+    run(5, &config, 2, &config, |control, cluster| async move {
         control.crash(["w3", "w4"]);
         sleep(30 * SECOND).await;
         let status = cluster.writer("w0").status();
@@ -258,7 +260,7 @@ fn a_reader_reports_no_lost_replica_if_other_readers_have_the_copies() {
 #[test]
 fn a_reader_that_starts_to_write_stays_a_leaf() {
     let config = CollectionConfig::default();
-    run((1, &config), (2, &config), |_, cluster| async move {
+    run(1, &config, 2, &config, |_, cluster| async move {
         cluster.opens_writer.set(true);
         sleep(2 * SECOND).await;
         cluster.writer("r0").insert(1, 1).await?;

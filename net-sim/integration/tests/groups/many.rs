@@ -44,7 +44,8 @@ impl Hosts {
 async fn member(
     network: Network,
     name: &'static str,
-    (count, config): (usize, ConsensusConfig),
+    count: usize,
+    config: ConsensusConfig,
     hosts: Hosts,
 ) -> AppResult {
     if name != "a" {
@@ -77,7 +78,7 @@ pub(crate) fn with_groups<F: Future<Output = ()> + 'static>(
         let hosts = hosts.clone();
         let config = config.clone();
         simulation = simulation.service(name, move |network| {
-            member(network, name, (count, config.clone()), hosts.clone())
+            member(network, name, count, config.clone(), hosts.clone())
         });
     }
     let script = Rc::new(script);

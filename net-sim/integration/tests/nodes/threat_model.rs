@@ -209,7 +209,8 @@ async fn until(condition: impl Fn() -> bool) -> AppResult {
 /// validates its own ticket.
 async fn perform(
     operation: &str,
-    (network, party): (&Network, Party),
+    network: &Network,
+    party: Party,
     [server, replica]: [PeerId; 2],
     shared: &ObservationsHandle,
 ) -> AppResult {
@@ -381,7 +382,7 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
             for operation in operations {
                 let result = timeout(
                     DENIAL_TIMEOUT,
-                    perform(operation, (&network, party), nodes, &shared),
+                    perform(operation, &network, party, nodes, &shared),
                 )
                 .await;
                 shared

@@ -87,7 +87,8 @@ fn run_all(
             if !rows.is_empty() && options.minutes.is_some_and(is_over) {
                 return Ok(all_passed);
             }
-            let (name, kind) = (name(&schedule), name(&storage));
+            let kind = name(&storage);
+            let name = name(&schedule);
             println!(
                 "nemesis --schedule {name} --storage {kind} --seed {seed} --nodes {}",
                 options.nodes

@@ -110,7 +110,9 @@ impl OwnershipWorkload {
 
     async fn use_map<V: smalti_core::collections::Value + From<u8>>(
         &self,
-        (network, replica, users): (&Network, &Replica, &Users),
+        network: &Network,
+        replica: &Replica,
+        users: &Users,
         variant: Variant,
     ) {
         let run = &self.0;
@@ -141,7 +143,7 @@ impl OwnershipWorkload {
             // The node may be shutting down, or its disk may be failing.
             Err(error) => return tracing::info!(%error, "failed to open the map"),
         };
-        Self::check_neighbours(users, (id, variant), &reader);
+        Self::check_neighbours(users, id, variant, &reader);
 
         for key in 0..run.roll(4) {
             match &writer {
@@ -165,7 +167,8 @@ impl OwnershipWorkload {
     /// Checks a new handle against the other handles of the process, and records it.
     fn check_neighbours<V: smalti_core::collections::Value>(
         users: &Users,
-        (id, variant): (u64, Variant),
+        id: u64,
+        variant: Variant,
         reader: &Reader<Map<u64, V>>,
     ) {
         let reader = reader.clone();

@@ -360,7 +360,8 @@ fn add_once_op<V: Version>(batch: &mut Batch<Once<V>>, rng: &mut ChaCha8Rng) {
 /// their `counts`. Only two of the versions write.
 fn check<A: Collection, B: Collection, C: Collection, D: Collection, S: PartialEq + Debug>(
     seed: u64,
-    (add_a, add_b): (AddOperation<A>, AddOperation<B>),
+    add_a: AddOperation<A>,
+    add_b: AddOperation<B>,
     counts: Projections<A, B, C, D, S>,
 ) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -422,8 +423,7 @@ proptest! {
         fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {
             map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
         }
-        let add_ops = (add_map_op::<first::Order> as AddOperation<_>, add_map_op::<second::Order> as AddOperation<_>);
-        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_map_op::<first::Order> as AddOperation<_>, add_map_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -432,8 +432,7 @@ proptest! {
             let entries = queue.iter_asc();
             entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
         }
-        let add_ops = (add_queue_op::<first::Order> as AddOperation<_>, add_queue_op::<second::Order> as AddOperation<_>);
-        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_queue_op::<first::Order> as AddOperation<_>, add_queue_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -441,8 +440,7 @@ proptest! {
         fn counts<V: Version>(items: &Items<V>) -> Vec<u64> {
             items.iter().map(V::count).collect()
         }
-        let add_ops = (add_vec_op::<first::Order> as AddOperation<_>, add_vec_op::<second::Order> as AddOperation<_>);
-        check(seed, add_ops, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_vec_op::<first::Order> as AddOperation<_>, add_vec_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -455,8 +453,7 @@ proptest! {
         fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
             once.read().map(V::count)
         }
-        let add_ops = (add_once_op::<first::Order> as AddOperation<_>, add_once_op::<second::Order> as AddOperation<_>);
-        check(seed, add_ops, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
+        check(seed, add_once_op::<first::Order> as AddOperation<_>, add_once_op::<second::Order> as AddOperation<_>, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
     }
 
     #[test]

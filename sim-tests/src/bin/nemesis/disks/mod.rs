@@ -139,7 +139,9 @@ fn damage_files(
 fn fail_calls(
     cluster: &mut ProcessCluster<'_>,
     prefix: &str,
-    (name, calls, error): (&str, &str, &str),
+    name: &str,
+    calls: &str,
+    error: &str,
 ) -> Result<(), Failure> {
     cluster.kill(&[VICTIM]);
     cluster.start(VICTIM)?;
