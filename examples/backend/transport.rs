@@ -125,12 +125,19 @@ impl Endpoint for Port {
     }
 }
 
+/// The way in which a connection was closed.
+#[derive(Clone)]
+struct Close {
+    side: Side,
+    code: CloseCode,
+    reason: Arc<str>,
+}
+
 /// The state that both ends of a connection share.
 struct Shared {
     number: u64,
     protocol: Alpn,
-    /// The side that has closed the connection, its code and its reason.
-    closed: SetOnce<(Side, CloseCode, Arc<str>)>,
+    closed: SetOnce<Close>,
     pipes: Mutex<Vec<Weak<Pipe>>>,
 }
 
@@ -202,7 +209,8 @@ impl Link {
         }
     }
 
-    fn error(&self, side: Side, code: CloseCode, reason: Arc<str>) -> ConnectionError {
+    fn error(&self, close: &Close) -> ConnectionError {
+        let Close { side, code, reason } = close.clone();
         match side == self.side {
             true => ConnectionError::ClosedLocally { code },
             false => ConnectionError::ClosedByPeer { code, reason },
@@ -280,7 +288,11 @@ impl Connection for Link {
 
     fn close(&self, code: CloseCode, reason: &str) {
         // Only the first reason counts.
-        let _ = self.shared.closed.set((self.side, code, reason.into()));
+        let _ = self.shared.closed.set(Close {
+            side: self.side,
+            code,
+            reason: reason.into(),
+        });
         let pipes = std::mem::take(&mut *lock(&self.shared.pipes));
         pipes
             .iter()
@@ -289,11 +301,11 @@ impl Connection for Link {
     }
 
     fn close_reason(&self) -> Option<ConnectionError> {
-        Some(self.error(self.shared.closed.get()?.clone()))
+        Some(self.error(self.shared.closed.get()?))
     }
 
     fn closed(&self) -> BoxFuture<'_, ConnectionError> {
-        Box::pin(async { self.error(self.shared.closed.wait().await.clone()) })
+        Box::pin(async { self.error(self.shared.closed.wait().await) })
     }
 }
 

@@ -100,7 +100,8 @@ impl Coverage {
     /// # Examples
     /// ```
     /// # use smalti_sim::Coverage;
-    /// let (mut total, mut run) = (Coverage::default(), Coverage::default());
+    /// let mut total = Coverage::default();
+    /// let mut run = Coverage::default();
     /// total.reach("retry");
     /// run.reach("retry");
     /// total.add(&run);

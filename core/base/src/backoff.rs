@@ -45,7 +45,8 @@ impl Backoff {
     /// use std::time::Duration;
     /// use smalti::streams::Backoff;
     ///
-    /// let (first, max) = (Duration::from_millis(50), Duration::from_secs(2));
+    /// let first = Duration::from_millis(50);
+    /// let max = Duration::from_secs(2);
     /// assert!(Backoff::new(first, max, 0.5).is_ok());
     /// assert!(Backoff::new(max, first, 0.5).is_err());
     /// ```

@@ -261,7 +261,7 @@ impl GatewayWatches {
             }
             part.push((version, rows));
             answer.version = Some(version);
-            size = size + len;
+            size += len;
             if size - sent >= PART_BYTES {
                 (answer.parts).push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
                 sent = size;

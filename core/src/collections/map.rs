@@ -462,7 +462,8 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     ///     amount: u64,
     /// ) -> Result<bool, WriteError<Accounts>> {
     ///     while from != to {
-    ///         let (payer, payee) = (accounts.get(from), accounts.get(to));
+    ///         let payer = accounts.get(from);
+    ///         let payee = accounts.get(to);
     ///         let Some(left) = payer.unwrap_or(0).checked_sub(amount) else {
     ///             return Ok(false);
     ///         };

@@ -23,7 +23,8 @@ roles!(
 );
 
 /// Clones a borrowed entry.
-fn owned<P: Clone, K: Clone, V: Clone>(priority: &P, key: &K, value: &V) -> (P, K, V) {
+fn owned<P: Clone, K: Clone, V: Clone>(entry: (&P, &K, &V)) -> (P, K, V) {
+    let (priority, key, value) = entry;
     (priority.clone(), key.clone(), value.clone())
 }
 
@@ -440,7 +441,8 @@ writes!(members [P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
         /// # -> Result<(), Box<dyn std::error::Error>> {
         /// let mut batch = jobs.batch();
-        /// let (first, second) = (batch.pop_max(), batch.pop_max());
+        /// let first = batch.pop_max();
+        /// let second = batch.pop_max();
         /// let results = jobs.commit(batch).await?.output;
         /// println!("running {:?} and {:?}", results.get(&first)?, results.get(&second)?);
         /// # Ok(()) }
@@ -495,7 +497,8 @@ exchanges!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
         /// # use smalti::collections::PriorityQueueWriter;
         /// # async fn example(jobs: PriorityQueueWriter<u8, u64, String>)
         /// # -> Result<(), Box<dyn std::error::Error>> {
-        /// let (pending, running) = ("pending".to_owned(), "running".to_owned());
+        /// let pending = "pending".to_owned();
+        /// let running = "running".to_owned();
         /// if jobs.compare_exchange_value(1001, pending, Some(running)).await?.is_ok() {
         ///     println!("claimed job 1001");
         /// }

@@ -148,7 +148,9 @@ impl Functions {
 
     /// Returns the metrics of the node's functions.
     pub(crate) fn metrics(&self) -> Vec<FunctionMetrics> {
-        self.0.meters.read(FunctionMetrics::new)
+        self.0
+            .meters
+            .read(|(function, role), name, meter| FunctionMetrics::new(function, role, name, meter))
     }
 
     /// Registers and announces a function. Returns the generation that identifies the registration.

@@ -265,7 +265,7 @@ impl FunctionServer {
             Admitted::NotYet(arrived, _permit) => {
                 crate::select! {
                     () = responder.cancelled() => return Err(None),
-                    authorized = self.authorize((caller, call.tickets)) => authorized?,
+                    authorized = self.authorize(CallCredentials { caller, tickets: call.tickets }) => authorized?,
                 }
                 responder.report_validated();
                 self.admit(arrived, caller, &call)?
@@ -286,7 +286,12 @@ impl FunctionServer {
         let wait = async {
             match slot.leaves(&[CallState::Queued]).await {
                 // The caller's ticket may have expired while the call was queued.
-                CallState::Running => Ok(self.authorize((caller, call.tickets)).await?),
+                CallState::Running => Ok(self
+                    .authorize(CallCredentials {
+                        caller,
+                        tickets: call.tickets,
+                    })
+                    .await?),
                 state => Err(refusal_of(state)),
             }
         };

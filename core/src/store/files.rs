@@ -100,7 +100,7 @@ pub(super) fn read_salvaging(file: &dyn DiskFile, start: u64, into: &mut [u8]) -
             }
             page.fill(0);
         }
-        position = position + len as u64;
+        position += len as u64;
         rest = later;
     }
     Ok(())

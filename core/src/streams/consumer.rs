@@ -827,7 +827,6 @@ impl Streams {
                     criteria: settings.criteria,
                     is_best_effort: settings.is_best_effort,
                 },
-                excludes_local: settings.excludes_local,
                 has_producer_limit: settings.config.max_producers.is_some(),
                 machine: ConsumerMachine::new(
                     Config {
@@ -836,9 +835,12 @@ impl Streams {
                     },
                     rng,
                 ),
-                predicates: settings.predicates,
-                gate: self.0.gates.open(&*name, settings.validators),
-                preferences: settings.preferences,
+                criteria: consumer_worker::ProducerCriteria {
+                    predicates: settings.predicates,
+                    excludes_local: settings.excludes_local,
+                    gate: self.0.gates.open(&*name, settings.validators),
+                    preferences: settings.preferences,
+                },
                 online_when: settings.online_when,
                 inbox: parts.inbox.clone(),
                 table: parts.table.clone(),

@@ -186,7 +186,9 @@ impl Streams {
 
     /// Returns the metrics of the node's streams.
     pub(crate) fn metrics(&self) -> Vec<StreamMetrics> {
-        let mut streams = self.0.meters.read(StreamMetrics::new);
+        let mut streams = self.0.meters.read(|(stream, direction), name, meter| {
+            StreamMetrics::new(stream, direction, name, meter)
+        });
         let registry = self.registry();
         for stream in &mut streams {
             if stream.direction == Direction::Produced

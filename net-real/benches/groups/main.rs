@@ -222,15 +222,14 @@ impl Cluster {
 
     /// Formats the cost of `count` commits since the given sample, and the commits per sync on each
     /// member.
-    fn cost(&self, count: u64, cost: Cost, (syncs, took): (u64, Duration)) -> String {
-        let each = cost.per_operation(count);
+    fn cost(&self, count: u64, since: Sample) -> String {
+        let each = since.cost.per_operation(count);
         if self.storage == Storage::InMemory {
             return each;
         }
-        let (syncs, took) = {
-            let (all, in_all) = self.syncs();
-            (all - syncs, in_all - took)
-        };
+        let now = self.sample();
+        let syncs = now.syncs - since.syncs;
+        let took = now.sync_time - since.sync_time;
         let of_member = syncs as f64 / NODES as f64;
         let micros = took.as_secs_f64() * 1e6 / syncs as f64;
         format!(
@@ -239,18 +238,27 @@ impl Cluster {
         )
     }
 
-    /// Returns the number of synced writes of all members so far, and their total duration.
-    fn syncs(&self) -> (u64, Duration) {
+    fn sample(&self) -> Sample {
+        let mut sample = Sample {
+            cost: Cost::so_far(),
+            syncs: 0,
+            sync_time: Duration::ZERO,
+        };
         let networks = self.members.iter().map(|(network, _)| network);
-        let writes = networks.filter_map(|network| network.metrics().read().disk_writes);
-        writes.fold((0, Duration::ZERO), |(count, took), writes| {
-            (count + writes.count(), took + writes.sum)
-        })
+        for writes in networks.filter_map(|network| network.metrics().read().disk_writes) {
+            sample.syncs += writes.count();
+            sample.sync_time += writes.sum;
+        }
+        sample
     }
+}
 
-    fn since(&self) -> (Cost, (u64, Duration)) {
-        (Cost::so_far(), self.syncs())
-    }
+/// The resources that all members have used so far.
+#[derive(Clone, Copy)]
+struct Sample {
+    cost: Cost,
+    syncs: u64,
+    sync_time: Duration,
 }
 
 /// Runs `call` sequentially and returns its p50 and p99 latency.
@@ -350,9 +358,9 @@ async fn latency(cluster: &Cluster) {
             }
         }
     };
-    let since = cluster.since();
+    let since = cluster.sample();
     report("execute at the leader", since, times(execute(leader)).await);
-    let since = cluster.since();
+    let since = cluster.sample();
     report(
         "execute at a follower",
         since,
@@ -377,7 +385,7 @@ async fn latency(cluster: &Cluster) {
         since,
         times(query(follower)).await,
     );
-    let since = cluster.since();
+    let since = cluster.sample();
     let everywhere = times(|| async {
         let executed = leader
             .execute(Add(1))
@@ -400,7 +408,7 @@ async fn throughput(cluster: &Cluster) {
     for in_flight in [1, 64, 256, 1_024] {
         let start = Instant::now();
         let mut done = 0_u64;
-        let since = cluster.since();
+        let since = cluster.sample();
         let first = leader.committed();
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
@@ -437,7 +445,7 @@ async fn bulk(cluster: &Cluster) {
     for in_flight in [1, 4] {
         let start = Instant::now();
         let mut done = 0_u64;
-        let since = cluster.since();
+        let since = cluster.sample();
         let mut calls = FuturesUnordered::new();
         while start.elapsed() < SPAN {
             while calls.len() < in_flight {

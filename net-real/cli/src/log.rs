@@ -117,7 +117,7 @@ impl LogCommand {
 
     /// Runs the command, and returns whether it completed.
     pub(crate) async fn run(self) -> Result<bool, Failure> {
-        let change = match self {
+        let (arguments, action) = match self {
             Self::Read {
                 arguments,
                 selection,
@@ -134,6 +134,6 @@ impl LogCommand {
             Self::Discard { of, key } => of.with(ConsumerGroupAction::Discard(key)),
             Self::DeleteConsumerGroup(of) => of.with(ConsumerGroupAction::Delete),
         };
-        group::run(change).await
+        group::run(arguments, action).await
     }
 }

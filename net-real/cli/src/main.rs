@@ -40,7 +40,8 @@ fn main() -> ExitCode {
         Command::Node(arguments) => exit_code(runtime.block_on(node::run(arguments))),
         Command::Dashboard(arguments) => exit_code(runtime.block_on(dashboard::run(arguments))),
         Command::Group { command } => {
-            exit_code_of_check(runtime.block_on(group::run(command.into_parts())))
+            let (arguments, action) = command.into_parts();
+            exit_code_of_check(runtime.block_on(group::run(arguments, action)))
         }
         Command::Log { command } => exit_code_of_check(runtime.block_on(command.run())),
         Command::Get { arguments, options } => {

@@ -170,8 +170,8 @@ impl Connection for QuicConnection {
     fn open(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>> {
         Box::pin(async {
             match self.inner.open_bi().await {
-                Ok(halves) => {
-                    let stream = self.halves(halves, None);
+                Ok((send, recv)) => {
+                    let stream = self.halves(send, recv, None);
                     self.credits
                         .cover_streams(Arc::strong_count(&self.opened) - 1);
                     Ok(stream)
@@ -184,8 +184,8 @@ impl Connection for QuicConnection {
     fn accept(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>> {
         Box::pin(async {
             match self.inner.accept_bi().await {
-                Ok(halves) => {
-                    let stream = self.halves(halves, Some(&self.accepted));
+                Ok((send, recv)) => {
+                    let stream = self.halves(send, recv, Some(&self.accepted));
                     self.permit_more_streams();
                     Ok(stream)
                 }

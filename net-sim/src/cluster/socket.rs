@@ -64,7 +64,7 @@ impl Socket {
         let now = state.sim_time(self.boot);
         let copies = route.copies;
         let packet = match copies.corrupt {
-            Some(change) => corrupted(&bytes, change),
+            Some((offset, mask)) => corrupted(&bytes, offset, mask),
             None => bytes,
         };
         let port = (route.target, route.port);

@@ -44,7 +44,8 @@ pub struct Transmission {
 /// use smalti_sim::rng::Streams;
 /// use smalti_sim::time::SimTime;
 ///
-/// let (a, b) = (NodeIndex(0), NodeIndex(1));
+/// let a = NodeIndex(0);
+/// let b = NodeIndex(1);
 /// let mut network = FaultLayer::new(&Streams::new(7), LinkFaults::default());
 /// network.apply(&Fault::PartitionOneWay(vec![a], vec![b]));
 /// assert!(network.packet(SimTime::ZERO, a, b, 100).first.is_none());

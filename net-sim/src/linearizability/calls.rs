@@ -51,7 +51,8 @@ use crate::history::{ClientId, History};
 ///     Op::Put(new) => value.replace(*new),
 ///     Op::Get => *value,
 /// });
-/// let (a, b) = (calls.clone(), calls.clone());
+/// let a = calls.clone();
+/// let b = calls.clone();
 /// let simulation = Simulation::new(1)
 ///     .host("a", move |network| work(network, 1, a.clone()))
 ///     .host("b", move |network| work(network, 2, b.clone()));

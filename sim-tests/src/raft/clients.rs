@@ -176,7 +176,8 @@ impl RaftClients {
     pub(super) fn act(
         &mut self,
         node: NodeIndex,
-        role: (bool, LeadershipPreference),
+        leads: bool,
+        configured: LeadershipPreference,
         harness: &mut Harness,
         ctx: &mut RaftContext,
     ) -> Option<SimTime> {
@@ -201,7 +202,7 @@ impl RaftClients {
         if operation_enabled && ctx.is_up(node) {
             self.done.push(id);
             let of_client = std::mem::replace(&mut client.rng, own);
-            self.operate(node, role, harness, ctx);
+            self.operate(node, leads, configured, harness, ctx);
             self.clients[node.0 as usize].rng = of_client;
         }
         Some(ctx.now() + next)

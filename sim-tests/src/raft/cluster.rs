@@ -640,7 +640,7 @@ impl Environment<MemberDriver> for RaftCluster {
                 let preference = self.setup.preferences[node.0 as usize];
                 let next = self
                     .clients
-                    .act(node, (leads, preference), &mut self.harness, ctx);
+                    .act(node, leads, preference, &mut self.harness, ctx);
                 if let Some(next) = next {
                     ctx.schedule(next, RaftEvent::Client(node));
                 }

@@ -281,7 +281,7 @@ impl RaftPlan {
             // Initial clock faults apply from the start.
             let is_clock = matches!(event.fault, Fault::Drift(..) | Fault::Jump(..));
             if !(is_clock && event.at == SimTime::ZERO) {
-                event.at = event.at + calm;
+                event.at += calm;
             }
         }
         schedule

@@ -389,14 +389,9 @@ impl ContentsKind for Map {
             MapOperation::Update(key, expected, new) => {
                 let (new, ttl) = *new;
                 let created = ttl.filter(|_| expected.is_none()).map(deadline);
-                let exchanged = self.compare_exchange(
-                    key,
-                    expected.as_ref(),
-                    new,
-                    self.deadlines.get(&key).or(created),
-                    caller,
-                    changes,
-                );
+                let expiry = self.deadlines.get(&key).or(created);
+                let exchanged =
+                    self.compare_exchange(key, expected.as_ref(), new, expiry, caller, changes);
                 encoded(&exchanged.map(drop))
             }
             MapOperation::Remove(key) => encoded(&self.remove(key, changes)),

@@ -156,7 +156,10 @@ impl Context {
         let boot = self.hard_state.boot + u64::from(self.disk.is_persistent());
         let id = self.random();
         self.run = Run { boot, id };
-        self.persist(|hard| (hard.boot, hard.runs) = (boot, hard.runs.then(id)));
+        self.persist(|hard| {
+            hard.boot = boot;
+            hard.runs = hard.runs.then(id);
+        });
     }
 
     pub(crate) const fn me(&self) -> Member {

@@ -424,7 +424,10 @@ impl Raft {
     // ---- Persistence and timers ----
 
     pub(super) fn persist_vote(&self, ctx: &mut Context) {
-        ctx.persist(|hard| (hard.term, hard.vote) = (self.term, self.vote));
+        ctx.persist(|hard| {
+            hard.term = self.term;
+            hard.vote = self.vote;
+        });
     }
 
     /// Appends an entry to the leader's own log.

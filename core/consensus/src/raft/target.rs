@@ -128,7 +128,10 @@ mod tests {
             storage,
             ..Config::default()
         };
-        let contenders = (0..).zip(letters.chars()).map(contender).collect();
+        let contenders = (0..)
+            .zip(letters.chars())
+            .map(|(number, letter)| contender(number, letter))
+            .collect();
         let letter = |it: &Member| char::from(letters.as_bytes()[number(it)]);
         Some(target(&config, contenders)?.iter().map(letter).collect())
     }
@@ -175,7 +178,7 @@ mod tests {
             let parse = |(number, word): (u8, &&str)| Contender {
                 zone: Some(Zone::of(&word[1..2])),
                 is_standby: word.ends_with('-'),
-                ..contender((number, char::from(word.as_bytes()[0])))
+                ..contender(number, char::from(word.as_bytes()[0]))
             };
             let seated = target(&Config::default(), (0..).zip(&all).map(parse).collect());
             let seated: Vec<&str> = seated.iter().flatten().map(|it| all[number(it)]).collect();

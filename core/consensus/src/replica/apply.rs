@@ -129,16 +129,12 @@ impl Replica {
         owner: SessionOwner,
         state: Box<dyn ReplicatedState>,
     ) -> Self {
+        let is_canonical = state.is_canonical();
+        let encoding_version = state.encoding_version();
         let machine = state.signature();
         Self {
             state: Some(state),
-            ..Self::without_state(
-                config,
-                owner,
-                machine,
-                state.is_canonical(),
-                state.encoding_version(),
-            )
+            ..Self::without_state(config, owner, machine, is_canonical, encoding_version)
         }
     }
 

@@ -298,7 +298,7 @@ impl Harness {
         let mut seen = std::mem::take(&mut self.node_mut(&peer).seen);
         if let Some(state) = self.nodes[&peer].state(machine) {
             self.ledger
-                .check_acknowledged((machine, recorded(state)), &mut seen);
+                .check_acknowledged(machine, recorded(state), &mut seen);
         }
         self.node_mut(&peer).seen = seen;
     }

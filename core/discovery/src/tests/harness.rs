@@ -163,7 +163,7 @@ impl TestNetwork {
         let sessions = self.sessions.clone().into_iter();
         for (end, other) in sessions.filter(|(end, other)| is_broken(end.0, other.0)) {
             self.sessions.remove(&end);
-            self.close_later(other);
+            self.close_later(other.0, other.1);
         }
     }
 

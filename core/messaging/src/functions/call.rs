@@ -335,7 +335,7 @@ impl Router {
                 }
             }
             AttemptError::Lost(failure) => {
-                self.attempts = self.attempts + 1;
+                self.attempts += 1;
                 self.loss = Some(failure);
                 // Safety: a function that is not idempotent must not run twice.
                 let may_run_again = self.options.is_idempotent || mutant!(pool, LostCallRetried);

@@ -115,8 +115,8 @@ impl Handler {
 
     fn count(&mut self, has_failed: bool) {
         if self.results == RESULTS_MAX {
-            self.results = self.results / 2;
-            self.failures = self.failures / 2;
+            self.results /= 2;
+            self.failures /= 2;
         }
         self.results += 1;
         self.failures += u64::from(has_failed);

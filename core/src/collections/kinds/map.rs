@@ -67,7 +67,7 @@ impl<K: Key, V: Value> Map<K, V> {
 
     /// Returns an iterator over the entries, in ascending order of key.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.0.iter().map(entry)
+        self.0.iter().map(|(key, value)| entry(key, value))
     }
 
     /// Returns an iterator over the entries whose keys are in `range`, in ascending order.
@@ -98,7 +98,10 @@ impl<K: Key, V: Value> Map<K, V> {
             let range = (start.as_ref().map(Probe::new), end.as_ref().map(Probe::new));
             self.0.range(range)
         });
-        entries.into_iter().flatten().map(entry)
+        entries
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| entry(key, value))
     }
 
     /// Returns an iterator over the keys, in ascending order.

@@ -110,10 +110,9 @@ impl<P: Key, K: Key, V: Value> PriorityQueue<P, K, V> {
 
 /// Downcasts an entry to its concrete types.
 fn entry<'a, P: Key, K: Key, V: Value>(
-    priority: &'a AnyKey,
-    key: &'a AnyKey,
-    value: &'a AnyValue,
+    erased: (&'a AnyKey, &'a AnyKey, &'a AnyValue),
 ) -> (&'a P, &'a K, &'a V) {
+    let (priority, key, value) = erased;
     (priority.get(), key.get(), value.get())
 }
 

@@ -112,11 +112,15 @@ impl RunningAttempt {
             Err(AttemptError::Refused(_) | AttemptError::Unauthorized) => Health::Unknown,
         };
         let (answer, sent) = result?;
-        if let HandlerResponse::Reply(reply, has_more) = &answer {
-            let response = if *has_more {
-                Response::Item
-            } else {
+        if let HandlerResponse::Reply {
+            payload: reply,
+            is_last,
+        } = &answer
+        {
+            let response = if *is_last {
                 Response::Last
+            } else {
+                Response::Item
             };
             self.core.pool().record_reply(&response, reply.len());
         }

@@ -196,7 +196,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// # async fn example(network: Network, secret: &str) -> Result<(), smalti::Error> {
     /// use smalti::groups::{GroupKey, WriteKey};
     ///
-    /// let (key, write_key) = (GroupKey::named("prices"), WriteKey::from_secret(secret));
+    /// let key = GroupKey::named("prices");
+    /// let write_key = WriteKey::from_secret(secret);
     /// // Distribute the verifier to the read-only clients.
     /// let verifier = write_key.verifier();
     /// let group = network.groups().with_key(key).with_write_key(write_key).join().await?;

@@ -19,7 +19,7 @@ use crate::groups::state::codec::CommandCodec;
 use crate::groups::status::GroupStatus;
 use crate::groups::worker::calls::Outcomes;
 use crate::groups::worker::inbox::Event;
-use crate::groups::worker::query::{Consistency, Query};
+use crate::groups::worker::query::{Consistency, ErasedQuery, Query};
 use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::coop::Budgeted;
 use crate::runtime::oneshot;
@@ -167,8 +167,9 @@ impl CommandQueue {
         } else {
             let events = self.events.clone();
             let tasks = self.tasks.clone();
-            let limits = (cost, self.command_timeout);
-            let submit = Box::new(move || Self::submit(&events, &tasks, commands, term, limits));
+            let timeout = self.command_timeout;
+            let submit =
+                Box::new(move || Self::submit(&events, &tasks, commands, term, cost, timeout));
             let submitted = self
                 .backlog
                 .push(&self.tasks, &self.budget, permits, submit);
@@ -212,8 +213,7 @@ impl CommandQueue {
     pub(in crate::groups) async fn query<R>(
         &self,
         consistency: Consistency,
-        query: Query,
-        answer: oneshot::ReplyReceiver<Result<R, QueryError>>,
+        ErasedQuery { query, answer }: ErasedQuery<R>,
     ) -> Result<R, QueryError> {
         let mut observed = Span::start(Activity::Query(&self.name));
         // If the group has stopped, the query is dropped and `answer` fails.
@@ -237,7 +237,8 @@ impl CommandQueue {
         let (reply, answer) = oneshot::channel();
         // The caller may have dropped its future.
         let query: Query = Box::new(move |state| drop(reply.send(state.map(drop))));
-        self.query(Consistency::Strong, query, answer).await
+        self.query(Consistency::Strong, ErasedQuery { query, answer })
+            .await
     }
 
     pub(crate) fn stop_reason(&self) -> Stopped {

@@ -220,7 +220,7 @@ impl JoinOptions {
         let replaced = (store.as_ref().filter(|_| self.joiner != Joiner::Store))
             .and_then(|store| self.groups.remember(store, group, &descriptor));
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
-        let name = (group, registration.name.clone());
+        let name = registration.name.clone();
         let worker = registration.events.downgrade();
         let report_damage = Box::new(move |range| {
             // A group that has stopped repairs nothing.
@@ -230,7 +230,7 @@ impl JoinOptions {
         });
         let budget = &node.resources.events;
         let (event_store, outputs) =
-            EventStore::new(&node.tasks, name, event_disk, budget, report_damage);
+            EventStore::new(&node.tasks, group, name, event_disk, budget, report_damage);
         self.groups.set_event_store(group, event_store.clone());
         let parts = GroupWorkerParts {
             outputs,

@@ -85,7 +85,10 @@ impl Groups {
             // After an error, the metrics show the previous measurement.
             if let Some((Ok(used), Ok(space))) = measured {
                 let resources = &self.0.resources;
-                resources.with_disk(|disk| (disk.used, disk.space) = (used, space));
+                resources.with_disk(|disk| {
+                    disk.used = used;
+                    disk.space = space;
+                });
             }
             let full = async { drop(limits.wait_for(|it| it.level != DiskLevel::Normal).await) };
             if tasks

@@ -89,7 +89,7 @@ pub(super) struct GatewayStream {
 impl GatewayStream {
     pub(super) fn new(
         groups: &Groups,
-        member: Arc<CommandQueue>,
+        member: &CommandQueue,
         service: Arc<dyn ClientService>,
         client: AcceptedClient,
     ) -> Self {

@@ -158,7 +158,7 @@ async fn respond(
                         may_write: accepted.may_write,
                         allows_stale: *allows_stale,
                     };
-                    let stream = GatewayStream::new(groups, member, service, client);
+                    let stream = GatewayStream::new(groups, &member, service, client);
                     stream.run(&mut sender, &mut receiver, charge).await
                 }
                 _ => Ok(GatewayRefusal::Unavailable),

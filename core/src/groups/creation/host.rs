@@ -126,13 +126,14 @@ impl CreationHost {
             .is_some_and(|link| link.number == id.number)
     }
 
-    fn send(&mut self, key: (PeerId, LinkRole), message: RegistrationMessage) {
+    fn send(&mut self, peer: PeerId, role: LinkRole, message: RegistrationMessage) {
+        let key = (peer, role);
         let link = self.links.get(&key);
         if link.is_some_and(|link| link.queue.try_send(message).is_err()) {
             // The queue is full or closed, so the message is lost. Close the link, so that the peer
             // does not receive later messages without it.
             self.links.remove(&key);
-            self.creation.input(closed(key));
+            self.creation.input(closed(peer, role));
         }
     }
 
@@ -299,11 +300,12 @@ impl driver::MachineHost for CreationHost {
                     ((peer, LinkRole::Registrar), RegistrationMessage::Request(it)) => {
                         Some(Input::Request(peer, it))
                     }
-                    (key, _) => self.links.remove(&key).map(|_| closed(key)),
+                    ((peer, role), _) => self.links.remove(&id.key).map(|_| closed(peer, role)),
                 }
             }
             Event::Closed(id) if self.is_current(id) => {
-                self.links.remove(&id.key).map(|_| closed(id.key))
+                let (peer, role) = id.key;
+                self.links.remove(&id.key).map(|_| closed(peer, role))
             }
             Event::Message(..) | Event::Closed(_) => None,
             Event::ShutDown(guard) => {
@@ -330,10 +332,10 @@ impl driver::MachineHost for CreationHost {
                 self.links.remove(&(peer, LinkRole::Client));
             }
             Output::Request(peer, it) => {
-                self.send((peer, LinkRole::Client), RegistrationMessage::Request(it));
+                self.send(peer, LinkRole::Client, RegistrationMessage::Request(it));
             }
             Output::Reply(peer, it) => {
-                self.send((peer, LinkRole::Registrar), RegistrationMessage::Reply(it));
+                self.send(peer, LinkRole::Registrar, RegistrationMessage::Reply(it));
             }
             Output::CloseSession(peer) => drop(self.links.remove(&(peer, LinkRole::Registrar))),
             Output::Save(stored) => {

@@ -28,14 +28,14 @@ use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput};
 use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::{
-    self, Claim, Commands, Envelope, Index, Input, Outcome, Output, ReadId, Rejection,
-    ReplicatedState as _, StorageError, Term, Version, Write, WriteId,
+    self, Claim, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, ReplicatedState as _,
+    StorageError, Version, Write, WriteId,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use self::jobs::Jobs;
-use self::resources::NodeResources;
+use self::resources::{NodeResources, SnapshotNeeds};
 use super::bonds::multiplexer::{BondMultiplexer, Outgoing};
 use super::creation::Creation;
 use super::error::{QueryError, Stopped};
@@ -170,7 +170,7 @@ pub(super) struct GroupWorker {
     /// The demand for memory that was last reported to the node.
     demand: u64,
     /// The last argument of [`NodeResources::set_snapshots`].
-    snapshots: (Option<Index>, bool),
+    snapshots: SnapshotNeeds,
     /// The log index at which the state is next reported to the simulator.
     next_report: Index,
     /// Open while this member leads the group.
@@ -206,7 +206,7 @@ impl GroupWorker {
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
             demand: 0,
-            snapshots: (None, false),
+            snapshots: SnapshotNeeds::default(),
             next_report: Index::ZERO,
             leadership: Span::default(),
             parts,
@@ -562,7 +562,11 @@ impl GroupWorker {
         if std::mem::replace(&mut self.demand, demand) != demand {
             self.parts.resources.set_demand(self.parts.group, demand);
         }
-        let snapshots = (status.saving, status.oversized_download.is_some());
+        let is_cramped = status.oversized_download.is_some();
+        let snapshots = SnapshotNeeds {
+            saving: status.saving,
+            is_cramped,
+        };
         if std::mem::replace(&mut self.snapshots, snapshots) != snapshots {
             (self.parts.resources).set_snapshots(self.parts.group, snapshots);
         }

@@ -65,13 +65,16 @@ pub(in crate::groups) struct QueryState<'a> {
 /// A type-erased query, which runs on the state and sends the result or the error to its caller.
 pub(in crate::groups) type Query = Box<dyn FnOnce(Result<QueryState<'_>, QueryError>) + Send>;
 
-/// Converts a read of a state of type `S` to a query, and returns the receiver for its result.
+/// A query, and the receiver for its result.
+pub(in crate::groups) struct ErasedQuery<R> {
+    pub(in crate::groups) query: Query,
+    pub(in crate::groups) answer: oneshot::ReplyReceiver<Result<R, QueryError>>,
+}
+
+/// Converts a read of a state of type `S` to a query.
 pub(in crate::groups) fn erase<S: ReplicatedState, R: Send + 'static>(
     read: impl FnOnce(&S) -> R + Send + 'static,
-) -> (
-    Query,
-    oneshot::ReplyReceiver<Result<Queried<R>, QueryError>>,
-) {
+) -> ErasedQuery<Queried<R>> {
     let (reply, answer) = oneshot::channel();
     let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
         let answer = state.and_then(|QueryState { state, version, .. }| {
@@ -81,5 +84,5 @@ pub(in crate::groups) fn erase<S: ReplicatedState, R: Send + 'static>(
         // The caller may have dropped its future.
         let _ = reply.send(answer);
     });
-    (query, answer)
+    ErasedQuery { query, answer }
 }

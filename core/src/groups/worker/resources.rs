@@ -18,6 +18,15 @@ const DELETIONS_MAX: usize = 256;
 /// The default memory budget in bytes.
 pub(crate) const CACHE_BYTES: u64 = 32 << 20;
 
+/// What the snapshots of one group require of the disk.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct SnapshotNeeds {
+    /// The index of the snapshot that the group is saving.
+    pub(super) saving: Option<Index>,
+    /// Whether the group lacks the space for a download.
+    pub(super) is_cramped: bool,
+}
+
 /// The shared resources of a node's groups.
 pub(in crate::groups) struct NodeResources {
     pub(in crate::groups) store: Option<Store>,
@@ -69,16 +78,17 @@ impl NodeResources {
         }
     }
 
-    /// Sets the snapshot that `group` is saving, and whether it lacks the space for a download.
-    pub(super) fn set_snapshots(&self, group: GroupId, index: Option<Index>, is_cramped: bool) {
-        self.cramped.send_if_modified(|cramped| match is_cramped {
-            true => cramped.insert(group),
-            false => cramped.remove(&group),
-        });
+    /// Records what the snapshots of `group` require of the disk.
+    pub(super) fn set_snapshots(&self, group: GroupId, needs: SnapshotNeeds) {
+        self.cramped
+            .send_if_modified(|cramped| match needs.is_cramped {
+                true => cramped.insert(group),
+                false => cramped.remove(&group),
+            });
         self.saving.send_if_modified(|saving| {
             let first = saving.front().copied();
             saving.retain(|(other, _)| *other != group);
-            saving.extend(index.map(|index| (group, index)));
+            saving.extend(needs.saving.map(|index| (group, index)));
             saving.front().copied() != first
         });
     }

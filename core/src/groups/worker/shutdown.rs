@@ -3,6 +3,7 @@
 use smalti_consensus as consensus;
 use smalti_consensus::{Outcome, Rejection, WriteId};
 
+use super::resources::SnapshotNeeds;
 use super::{GroupWorker, StoreCleanup, WorkerExit};
 use crate::groups::error::{QueryError, Stopped};
 use crate::groups::status::event::GroupEvent;
@@ -15,7 +16,7 @@ impl GroupWorker {
         self.parts.resources.set_demand(self.parts.group, 0);
         self.parts
             .resources
-            .set_snapshots(self.parts.group, None, false);
+            .set_snapshots(self.parts.group, SnapshotNeeds::default());
         // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
         // in that case.
         let is_volatile = self.config().storage == consensus::Storage::InMemory;

@@ -453,7 +453,7 @@ impl SendQueue {
                 break;
             };
             let read = history.read(after, limit, frames);
-            messages = messages + read.0;
+            messages += read.0;
             after = read.1;
             if history.has_more(after) {
                 break;

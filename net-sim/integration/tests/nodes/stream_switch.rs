@@ -85,8 +85,8 @@ fn switching_to_preferred_producer_loses_no_messages() {
                             .entry(meta.producer)
                             .or_insert((meta.sequence, 0));
                         assert_eq!(meta.sequence, *next, "a message is missing");
-                        *next = *next + 1;
-                        *count = *count + 1;
+                        *next += 1;
+                        *count += 1;
                         if meta.producer == first && progress.contains_key(&second) {
                             overlap += 1;
                         }

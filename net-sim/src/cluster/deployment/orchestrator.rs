@@ -256,7 +256,8 @@ impl Orchestrator {
     /// ```no_run
     /// # use std::time::Duration;
     /// # async fn example(shop: smalti_sim::Orchestrator) -> Result<(), smalti_sim::NotReady> {
-    /// let (downtime, uptime) = (Duration::from_secs(10), Duration::from_secs(2));
+    /// let downtime = Duration::from_secs(10);
+    /// let uptime = Duration::from_secs(2);
     /// shop.crash_loop("shop-1", 5, downtime, uptime).await;
     /// shop.ready().await?;
     /// # Ok(()) }

@@ -88,7 +88,7 @@ impl Executor for TurmoilExecutor {
         let _ = host.sim.step();
         run.lock().stepped_at = None;
         host.now = now + tick;
-        host.clock = host.clock + tick;
+        host.clock += tick;
     }
 
     fn runtime(&self) -> Option<&Handle> {

@@ -90,12 +90,20 @@ impl OwnershipWorkload {
             if !servers.is_ready(replica.name()) || phase() != Phase::Faults {
                 continue;
             }
-            let process = (network, replica, users);
             let request = async {
                 match run.roll(5) {
-                    0 => self.use_map::<u32>(process, Variant::OtherType).await,
-                    1 => self.use_map::<u64>(process, Variant::ThreeVoters).await,
-                    _ => self.use_map::<u64>(process, Variant::Usual).await,
+                    0 => {
+                        self.use_map::<u32>(network, replica, users, Variant::OtherType)
+                            .await
+                    }
+                    1 => {
+                        self.use_map::<u64>(network, replica, users, Variant::ThreeVoters)
+                            .await
+                    }
+                    _ => {
+                        self.use_map::<u64>(network, replica, users, Variant::Usual)
+                            .await
+                    }
                 }
             };
             // Some requests are cancelled while they wait for the member.

@@ -107,7 +107,7 @@ impl WorkerWorkload {
                 self.with_node(host, |node| node.waiting += 1);
                 let batch = worker.recv_many(self.batch).await?;
                 self.with_node(host, |it| {
-                    it.waiting = it.waiting - 1;
+                    it.waiting -= 1;
                     it.idle_since = None;
                 });
                 let is_sick = is_first && self.has_sick_node;

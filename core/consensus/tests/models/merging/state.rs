@@ -229,7 +229,7 @@ impl MergingState {
     }
 
     /// Returns how many commands from each generation are included at the given log position.
-    fn writes(&self, generation: u8, point: u8) -> [u8; GENERATIONS] {
+    fn writes(&self, (generation, point): (u8, u8)) -> [u8; GENERATIONS] {
         let log = self.log(generation);
         let mut writes = [0; GENERATIONS];
         writes[generation as usize] = log.at(point).commands;

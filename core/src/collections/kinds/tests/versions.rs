@@ -423,7 +423,7 @@ proptest! {
         fn counts<V: Version>(map: &Map<String, V>) -> Vec<(String, u64)> {
             map.iter().map(|(key, value)| (key.clone(), value.count())).collect()
         }
-        check(seed, add_map_op::<first::Order> as AddOperation<_>, add_map_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_map_op::<first::Order>, add_map_op::<second::Order>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -432,7 +432,7 @@ proptest! {
             let entries = queue.iter_asc();
             entries.map(|(priority, key, value)| (*priority, key.clone(), value.count())).collect()
         }
-        check(seed, add_queue_op::<first::Order> as AddOperation<_>, add_queue_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_queue_op::<first::Order>, add_queue_op::<second::Order>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -440,7 +440,7 @@ proptest! {
         fn counts<V: Version>(items: &Items<V>) -> Vec<u64> {
             items.iter().map(V::count).collect()
         }
-        check(seed, add_vec_op::<first::Order> as AddOperation<_>, add_vec_op::<second::Order> as AddOperation<_>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
+        check(seed, add_vec_op::<first::Order>, add_vec_op::<second::Order>, (counts, counts, counts::<third::Order>, counts::<fourth::Order>));
     }
 
     #[test]
@@ -448,12 +448,11 @@ proptest! {
         fn of_cell<V: Version>(cell: &Cell<V>) -> Option<u64> {
             cell.read().map(V::count)
         }
-        let add_ops = (add_cell_op::<first::Order> as AddOperation<_>, add_cell_op::<second::Order> as AddOperation<_>);
-        check(seed, add_ops, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
+        check(seed, add_cell_op::<first::Order>, add_cell_op::<second::Order>, (of_cell, of_cell, of_cell::<third::Order>, of_cell::<fourth::Order>));
         fn of_once<V: Version>(once: &Once<V>) -> Option<u64> {
             once.read().map(V::count)
         }
-        check(seed, add_once_op::<first::Order> as AddOperation<_>, add_once_op::<second::Order> as AddOperation<_>, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
+        check(seed, add_once_op::<first::Order>, add_once_op::<second::Order>, (of_once, of_once, of_once::<third::Order>, of_once::<fourth::Order>));
     }
 
     #[test]

@@ -95,8 +95,8 @@ pub(crate) fn run(
                 damage_files(cluster, prefix, damage, is_running, rng)?;
             }
         }
-        for failure in FAILURES {
-            fail_calls(cluster, prefix, failure)?;
+        for (name, calls, error) in FAILURES {
+            fail_calls(cluster, prefix, name, calls, error)?;
         }
     }
     lose_identity(cluster)?;

@@ -5,13 +5,14 @@
 //! of time. The member continues to vote and to replicate in the meantime. The exception is a
 //! change of generation, during which the member participates in neither generation.
 
+use bytes::Bytes;
 use std::any::Any;
 use std::fmt;
 
-use bytes::Bytes;
-
-use super::events::{EventBatch, EventRange, EventWrite, EventsWritten};
-use crate::{Damage, DownloadPart, Position, Replaced, ReplicatedState, StorageError};
+use crate::{
+    Damage, DownloadPart, EventBatch, EventRange, EventWrite, EventsWritten, Position,
+    ReplicatedState, StorageError, Version,
+};
 
 /// The sequence number of a job within one state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -135,4 +136,15 @@ impl Computed {
         let outcome = self.0.downcast();
         *outcome.expect("the driver reports each result with the id of its job")
     }
+}
+
+/// Durable state that a member is about to replace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replaced {
+    /// The last entry that the state includes.
+    pub version: Version,
+    /// The encoded timers and the offset of the next event.
+    pub effects: Bytes,
+    /// The state, as chunks for [`ReplicatedState::restore`](crate::ReplicatedState::restore).
+    pub state: Vec<Bytes>,
 }

@@ -5,12 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::error::{Error, invalid_input};
-use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::WallTime;
-use smalti_base::wire;
-
-use super::rules::Rules;
-use crate::stored::Stored;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -251,41 +247,14 @@ impl fmt::Display for Version {
     }
 }
 
-/// The contents of the genesis entry, which is the first entry of a generation.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Genesis {
-    /// The group.
-    pub group: GroupId,
-    /// Random bytes that make the generation id unique. Without them, a group that the same members
-    /// create again would accept messages from its earlier generation.
-    pub nonce: [u8; 32],
-    /// The member that creates the group, and is its first voter and the leader of term 1.
-    pub creator: Member,
-    /// The generation that this one continues.
-    pub parent: Option<Generation>,
-    /// The epoch. It exceeds the epochs of the generations that an operator has replaced.
-    pub epoch: u32,
-    /// The creator's wall-clock time.
-    pub created_at: WallTime,
-    /// The initial rules.
-    pub rules: Rules,
-    /// The initial limits on the retained events.
-    pub retention: super::retention::Retention,
-}
-
-impl Genesis {
-    /// Returns the id of the generation that this entry starts.
-    #[must_use]
-    pub fn generation(&self) -> Generation {
-        // A deliberate bug sets the nonce to zero in order to make generation ids repeat. The
-        // creator's incarnation is random too, so the id omits it in that case.
-        #[cfg(feature = "testing")]
-        if self.nonce == [0; 32] {
-            return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));
-        }
-        let encoded = wire::encode(&self.to_record()).expect("numbers and ids can be encoded");
-        Generation(Digest::of("smalti generation", &[&encoded]))
-    }
+/// The time at which the leader has appended an entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LogTime {
+    /// The leader's wall-clock time.
+    pub wall: WallTime,
+    /// The group's monotonic clock in microseconds. Each leader continues from the last value in
+    /// its log.
+    pub elapsed: u64,
 }
 
 #[cfg(test)]

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::{text, wire};
 
-use super::entry::{CommandKind, Commands, CommandsBuilder};
-use super::events::EventBatch;
+use super::commands::{CommandKind, Commands, CommandsBuilder};
+use crate::EventBatch;
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

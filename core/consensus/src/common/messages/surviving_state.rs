@@ -3,9 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 
-use super::configuration::VoterChange;
-use super::conflict::Seal;
-use super::types::{Generation, Member, Position};
+use crate::{Generation, Member, Position, Seal, VoterChange};
 
 /// The reason why a member's group has lost its quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,13 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 
-use super::config::LeadershipPreference;
-use super::configuration::Configuration;
-use super::conflict::{Conflict, GenerationPhase};
-use super::events::EventRange;
-use super::name::{LocalName, Zone};
-use super::surviving_state::QuorumLoss;
-use super::types::{Generation, Index, Member, Position, Run, Term};
+use crate::{
+    Configuration, Conflict, EventRange, Generation, GenerationPhase, Index, LeadershipPreference,
+    LocalName, Member, Position, QuorumLoss, Run, Term, Zone,
+};
 
 /// The identity and leadership preference of a member.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +60,7 @@ pub struct MemberOptions {
 impl Default for MemberOptions {
     fn default() -> Self {
         Self {
-            supported_release: super::rules::RULES_RELEASE,
+            supported_release: crate::RULES_RELEASE,
             application_version: None,
             is_reader: false,
             checks_readiness: false,

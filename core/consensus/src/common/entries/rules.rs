@@ -6,8 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 
-use super::config::{Config, Storage};
-use super::entry::{Entry, Payload};
+use crate::{Config, Storage};
 
 /// The settings that affect how entries are applied.
 ///
@@ -184,26 +183,5 @@ impl fmt::Display for Difference {
                  {knows}; upgrade that node"
             ),
         }
-    }
-}
-
-/// The state machine and the rules that a node supports.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Capabilities {
-    /// The signature of the node's state machine.
-    pub(crate) machine: UniqueId,
-    /// The latest release of the rules that the node supports.
-    pub(crate) supported_release: u16,
-}
-
-impl Capabilities {
-    /// Returns why the node cannot apply `entry`, if the entry specifies incompatible rules.
-    pub(crate) fn difference_from(self, entry: &Entry) -> Option<Difference> {
-        let rules = match &entry.payload {
-            Payload::Genesis(genesis) => &genesis.rules,
-            Payload::Rules(rules) => rules,
-            _ => return None,
-        };
-        rules.difference(self.machine, self.supported_release)
     }
 }

@@ -21,13 +21,14 @@ use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, Signature, UniqueId}
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{self, WireDecodeError};
 
-use super::events::{BatchDigests, EventBatch, EventDigest, EventEpoch};
+use super::store::{HardState, Manifest};
 use crate::keys::PublicKey;
 use crate::{
-    Ancestor, Batch, Claim, CommandKind, Commands, Configuration, Deletions, Entry, EventLimits,
-    Generation, Genesis, HardState, Index, LastWrite, LeadershipPreference, LogTime, Manifest,
-    Member, NodeName, Payload, Position, Registration, Retention, Rules, Run, Runs, Seal, Sequence,
-    SessionId, SessionOwner, Storage, Summary, Term, Unconfirmed, Version, VoterChange, Winner,
+    Ancestor, Batch, BatchDigests, Claim, CommandKind, Commands, CommandsBuilder, Configuration,
+    Deletions, Entry, EventBatch, EventDigest, EventEpoch, EventLimits, Generation, Genesis, Index,
+    LastWrite, LeadershipPreference, LogTime, Member, NodeName, Payload, Position, Registration,
+    Retention, Rules, Run, Runs, Seal, Sequence, SessionId, SessionOwner, Storage, Summary, Term,
+    Unconfirmed, Version, VoterChange, Winner,
 };
 
 /// A type that is stored as a record.
@@ -421,3 +422,27 @@ macro_rules! tuple {
 
 tuple!(A 0, B 1);
 tuple!(A 0, B 1, C 2);
+
+impl Genesis {
+    /// Returns the id of the generation that this entry starts.
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        // A deliberate bug sets the nonce to zero in order to make generation ids repeat. The
+        // creator's incarnation is random too, so the id omits it in that case.
+        #[cfg(feature = "testing")]
+        if self.nonce == [0; 32] {
+            return Generation(Digest::of("smalti generation", &[self.group.as_bytes()]));
+        }
+        let encoded = wire::encode(&self.to_record()).expect("numbers and ids can be encoded");
+        Generation(Digest::of("smalti generation", &[&encoded]))
+    }
+}
+
+impl Retention {
+    /// Encodes the command that sets these limits. The command's output is empty.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn command(&self) -> Commands {
+        CommandsBuilder::single(CommandKind::Retention, &self.to_record())
+    }
+}

@@ -7,18 +7,12 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
 
-use super::config::LeadershipPreference;
-use super::conflict::{Seal, Summary, Winner};
-use super::deletions::Deletions;
-use super::effects::EventCheckpoint;
-use super::entry::{Batch, Entry};
-use super::events::{EventBatch, EventRange};
-use super::limits::DiskLevel;
-use super::name::{NodeName, Zone};
-use super::rules::SharedOptions;
-use super::store::Manifest;
 use super::surviving_state::SurvivingState;
-use super::types::{Generation, Index, Member, Position, Run, Runs, Term};
+use crate::{
+    Batch, Deletions, DiskLevel, Entry, EventBatch, EventCheckpoint, EventRange, Generation, Index,
+    LeadershipPreference, Manifest, Member, NodeName, Position, Run, Runs, Seal, SharedOptions,
+    Summary, Term, Winner, Zone,
+};
 
 /// A message together with its sender and addressee.
 ///

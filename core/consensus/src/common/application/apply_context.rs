@@ -7,10 +7,10 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::value;
 
 use super::effects::Effects;
-use super::types::{Index, Term};
+use crate::{Index, Term};
 
 /// The maximum number of timers of a group.
-pub(super) const TIMERS_MAX: usize = 1 << 20;
+pub(crate) const TIMERS_MAX: usize = 1 << 20;
 
 /// The log position and the time at which a command is applied. Its methods emit events and set
 /// timers.

@@ -8,9 +8,8 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::value::DecodeError;
 
 use super::apply_context::ApplyContext;
-use super::chunk::ChunkReader;
 use super::outputs::OutputsBuilder;
-use super::types::{Index, Position, Version};
+use crate::{ChunkReader, Index, Position, RestoreError, Version};
 
 /// A deterministic state machine, whose state depends only on the sequence of applied commands.
 ///
@@ -207,12 +206,6 @@ impl fmt::Debug for dyn FrozenState {
 
 /// The chunks of a state. An item is `None` if the state could not be restored.
 pub type ChunkStream = Box<dyn Iterator<Item = Option<Bytes>> + Send>;
-
-/// The error returned if a snapshot or backup is not a valid state of the state machine. The string
-/// describes the cause.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the snapshot is not a valid state of this state machine: {0}")]
-pub struct RestoreError(pub String);
 
 smalti_base::classify! { type RestoreError { _ => Incompatible, } }
 smalti_base::debug_as_display! { type RestoreError; }

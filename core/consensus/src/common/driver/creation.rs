@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smalti_base::time::WallTime;
 
-use super::types::Generation;
+use crate::Generation;
 
 /// A node's status in a group, which the node reports to its bootstrap peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

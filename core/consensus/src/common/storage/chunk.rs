@@ -7,9 +7,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 
-use super::io::StopReason;
-use super::replicated_state::RestoreError;
-use super::store::{StorageError, chunk_digest};
+use super::error::{RestoreError, StorageError};
 
 /// A store's reference to a chunk on disk. The chunk remains readable while the handle exists.
 pub trait ChunkHandle: Any + fmt::Debug + Send + Sync {
@@ -226,11 +224,7 @@ impl From<InstallError> for RestoreError {
     }
 }
 
-impl From<InstallError> for StopReason {
-    fn from(error: InstallError) -> Self {
-        match error {
-            InstallError::Invalid(error) => Self::Snapshot(error.0),
-            InstallError::Storage(error) => Self::Storage(error),
-        }
-    }
+/// Returns the digest that identifies a chunk in a manifest.
+pub(crate) fn chunk_digest(chunk: &[u8]) -> Digest {
+    Digest::of("smalti snapshot chunk", &[chunk])
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::types::Generation;
+use crate::Generation;
 
 /// The number of deleted generations that a node remembers for one group.
 const GENERATIONS_MAX: usize = 8;

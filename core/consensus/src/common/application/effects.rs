@@ -13,12 +13,10 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::{value, wire};
 
 use super::apply_context::{ApplyContext, TIMERS_MAX};
-use super::entry::{EventLimits, LogTime};
-use super::events::{
-    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage,
+use crate::{
+    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLimits, EventLineage,
+    Index, LogTime, Retention, Term,
 };
-use super::retention::Retention;
-use super::types::{Index, Term};
 
 /// The size in bytes at which a batch takes no further event.
 const BATCH_LEN: usize = 64 << 10;
@@ -459,7 +457,7 @@ impl Effects {
         inner.batches.push(batch);
     }
 
-    pub(super) fn push(
+    pub(crate) fn push(
         &self,
         is_opaque: bool,
         encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), value::EncodeError>,
@@ -523,7 +521,7 @@ impl Effects {
         self.0.borrow_mut().state.lineage.erase(offsets);
     }
 
-    pub(super) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), Error> {
+    pub(crate) fn set_timer(&self, id: u64, delay: Duration) -> Result<(), Error> {
         self.cancel_timer(id);
         let state = &mut self.0.borrow_mut().state;
         if state.timers.len() >= TIMERS_MAX {
@@ -537,7 +535,7 @@ impl Effects {
         Ok(())
     }
 
-    pub(super) fn cancel_timer(&self, id: u64) -> bool {
+    pub(crate) fn cancel_timer(&self, id: u64) -> bool {
         let state = &mut self.0.borrow_mut().state;
         let deadline = state.timers.remove(&id);
         deadline.is_some_and(|deadline| state.queue.remove(&(deadline, id)).is_some())

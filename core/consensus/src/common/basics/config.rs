@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::ReplicationLimits;
+use super::flow_control::ReplicationLimits;
 
 /// The maximum number of old or new voters in a configuration.
 pub const VOTERS_MAX: usize = 7;

@@ -8,8 +8,7 @@ use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
 
-use super::config::{Config, Storage};
-use super::types::{Generation, Position};
+use crate::{Config, Generation, Position, Storage};
 
 /// A generation from which another one was recovered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -254,8 +253,8 @@ pub type Seals = [Option<Seal>; SEALS];
 
 #[cfg(test)]
 mod tests {
-    use super::ConflictDecision::{AwaitOperator, Stay, Switch};
     use super::*;
+    use crate::ConflictDecision::{AwaitOperator, Stay, Switch};
     use crate::{Index, Term};
 
     const fn generation(number: u8) -> Generation {

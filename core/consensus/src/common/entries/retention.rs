@@ -3,9 +3,6 @@
 use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
 
-use super::entry::{CommandKind, Commands, CommandsBuilder};
-use crate::stored::Stored;
-
 /// The default of [`Retention::producer_expiry`].
 const PRODUCER_EXPIRY: Duration = Duration::from_secs(3_600);
 
@@ -102,12 +99,5 @@ impl Retention {
     pub const fn expire_ids_after(mut self, window: Duration) -> Self {
         self.duplicate_window = window;
         self
-    }
-
-    /// Encodes the command that sets these limits. The command's output is empty.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn command(&self) -> Commands {
-        CommandsBuilder::single(CommandKind::Retention, &self.to_record())
     }
 }

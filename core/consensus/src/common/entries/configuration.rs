@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 
-use super::config::VOTERS_MAX;
-use super::types::Member;
+use crate::{Member, VOTERS_MAX};
 
 /// The voters of a group, as recorded in one log entry. A configuration takes effect when its entry
 /// is appended, and is reverted if the entry is truncated.

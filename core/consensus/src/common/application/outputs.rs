@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::types::Index;
+use crate::Index;
 
 /// The outputs of consecutive commands of one entry. Clones and slices share the buffer.
 #[derive(Clone, Debug)]

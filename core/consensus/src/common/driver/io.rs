@@ -4,20 +4,13 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
-use super::config::LeadershipPreference;
-use super::conflict::Conflict;
 use super::creation::{Claim, Creation};
-use super::deletions::Deletions;
-use super::entry::{Commands, SessionId};
-use super::events::{EventBatch, EventStatus};
-use super::limits::NodeLimits;
-use super::messages::Envelope;
-use super::outputs::Outputs;
-use super::rules::Difference;
-use super::store::{Damage, StorageError, Write};
-use super::surviving_state::QuorumLoss;
-use super::types::{Generation, Index, Member, Position, Sequence, Term, Version};
-use crate::{Job, JobId, JobResult};
+use super::jobs::{Job, JobId, JobResult};
+use crate::{
+    Commands, Conflict, Damage, Deletions, Difference, Envelope, EventBatch, EventStatus,
+    Generation, Index, InstallError, LeadershipPreference, Member, NodeLimits, Outputs, Position,
+    QuorumLoss, Sequence, SessionId, StorageError, Term, Version, Write,
+};
 
 /// An input to a group's state machine.
 #[derive(Debug)]
@@ -452,13 +445,11 @@ pub struct Discarded {
     pub state: Vec<Bytes>,
 }
 
-/// Durable state that a member is about to replace.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Replaced {
-    /// The last entry that the state includes.
-    pub version: Version,
-    /// The encoded timers and the offset of the next event.
-    pub effects: Bytes,
-    /// The state, as chunks for [`ReplicatedState::restore`](crate::ReplicatedState::restore).
-    pub state: Vec<Bytes>,
+impl From<InstallError> for StopReason {
+    fn from(error: InstallError) -> Self {
+        match error {
+            InstallError::Invalid(error) => Self::Snapshot(error.0),
+            InstallError::Storage(error) => Self::Storage(error),
+        }
+    }
 }
