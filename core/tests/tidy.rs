@@ -233,21 +233,25 @@ fn folders_of_consensus_have_no_import_cycle() {
         let to_root = format!("\nuse {}", "super::".repeat(depth));
         let code = code.replace(&to_root, "\nuse crate::");
         for rest in code.split("crate::").skip(1) {
-            let path = match rest.starts_with('{') {
-                true => rest.split(';').next(),
-                false => identifiers(rest).next(),
+            let path = if rest.starts_with('{') {
+                rest.split(';').next()
+            } else {
+                identifiers(rest).next()
             };
             for name in identifiers(path.unwrap_or_default()) {
                 let is_folder = root().join(CONSENSUS).join(name).is_dir();
                 let imported = if is_folder { name } else { "common" };
                 let others = imports.entry(folder).or_default();
-                others.extend((imported != folder).then(|| imported.to_owned()));
+                if imported != folder {
+                    others.insert(imported.to_owned());
+                }
             }
         }
     }
     assert!(imports["group"].contains("raft"), "{imports:#?}");
     // Remove the folders that import no remaining one. What is left contains a cycle.
-    while let Some((&lowest, _)) = (imports.iter())
+    while let Some((&lowest, _)) = imports
+        .iter()
         .find(|(_, others)| others.iter().all(|it| !imports.contains_key(it.as_str())))
     {
         imports.remove(lowest);
@@ -267,7 +271,9 @@ fn types_of_consensus_have_methods_in_at_most_four_files() {
         for line in lines.filter(|line| line.starts_with("impl ") || line.starts_with("impl<")) {
             let target = match line.split_once(" for ") {
                 Some((_, target)) => Some(target),
-                None => (line.strip_prefix("impl ")).or_else(|| Some(line.split_once("> ")?.1)),
+                None => line
+                    .strip_prefix("impl ")
+                    .or_else(|| Some(line.split_once("> ")?.1)),
             };
             if let Some(name) = identifiers(target.unwrap_or_default()).next() {
                 files_of.entry(name).or_default().insert(path);

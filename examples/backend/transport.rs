@@ -211,9 +211,10 @@ impl Link {
 
     fn error(&self, close: &Close) -> ConnectionError {
         let Close { side, code, reason } = close.clone();
-        match side == self.side {
-            true => ConnectionError::ClosedLocally { code },
-            false => ConnectionError::ClosedByPeer { code, reason },
+        if side == self.side {
+            ConnectionError::ClosedLocally { code }
+        } else {
+            ConnectionError::ClosedByPeer { code, reason }
         }
     }
 }

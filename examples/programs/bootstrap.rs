@@ -143,9 +143,10 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     let mut builder = Network::builder(options.network_id.as_str())
         .with_addresses(options.listen)
         .with_discovery(discovery);
-    builder = match options.no_relay {
-        true => builder.with_relay_mode(RelayMode::Disabled),
-        false => builder.with_relaying(),
+    builder = if options.no_relay {
+        builder.with_relay_mode(RelayMode::Disabled)
+    } else {
+        builder.with_relaying()
     };
     if let Some(secret) = options.network_secret {
         builder = builder.with_network_secret(secret);

@@ -223,9 +223,10 @@ async fn main() -> Result<()> {
     if let Some(directory) = std::env::var_os(MEMBER).map(PathBuf::from) {
         let len = options.value_len as usize;
         let served = async {
-            match options.has_structs {
-                true => serve(options, directory, Order::new(len)).await,
-                false => serve(options, directory, "x".repeat(len)).await,
+            if options.has_structs {
+                serve(options, directory, Order::new(len)).await
+            } else {
+                serve(options, directory, "x".repeat(len)).await
             }
         };
         return tokio::time::timeout(TIMEOUT, served).await?;

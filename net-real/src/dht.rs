@@ -160,9 +160,10 @@ async fn search(
     loop {
         let is_due = Instant::now() >= next_write;
         let write = async {
-            match is_due {
-                true => Some(publish(dht, writer, presence).await),
-                false => None,
+            if is_due {
+                Some(publish(dht, writer, presence).await)
+            } else {
+                None
             }
         };
         let read = join_all((0..SLOTS).map(|slot| writer.read(dht, slot)));
@@ -200,9 +201,10 @@ async fn search(
                 return;
             }
         }
-        let pause = match started.elapsed() < STARTUP_PERIOD {
-            true => STARTUP_READ_INTERVAL,
-            false => READ_INTERVAL,
+        let pause = if started.elapsed() < STARTUP_PERIOD {
+            STARTUP_READ_INTERVAL
+        } else {
+            READ_INTERVAL
         };
         tokio::time::sleep(pause).await;
     }

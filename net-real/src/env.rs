@@ -168,8 +168,10 @@ impl Variables {
             builder = builder.with_name(name);
         }
         // Kubernetes sets an empty value if the pod has no zone label.
-        let has_zone =
-            (self.0.get(&OsString::from("SMALTI_ZONE"))).is_some_and(|it| !it.is_empty());
+        let has_zone = self
+            .0
+            .get(&OsString::from("SMALTI_ZONE"))
+            .is_some_and(|it| !it.is_empty());
         if has_zone && let Some(zone) = self.text("SMALTI_ZONE")? {
             builder = builder.with_zone(zone);
         }

@@ -87,9 +87,10 @@ impl JobPlan {
     pub(crate) fn generate(streams: &Streams, servers_max: u32, concurrent_max: u32) -> Self {
         let rng = &mut streams.stream("jobs");
         // Small clusters are common, and are the easiest to split.
-        let most = match chance(rng, 500_000) {
-            true => servers_max.min(5),
-            false => servers_max,
+        let most = if chance(rng, 500_000) {
+            servers_max.min(5)
+        } else {
+            servers_max
         };
         let servers = 2 + below(rng, u64::from(most) - 1) as u32;
         let mut lifetimes = server_lifetimes(rng, servers);

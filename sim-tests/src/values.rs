@@ -93,9 +93,10 @@ impl TryFrom<Document> for Payload {
 
     fn try_from(document: Document) -> Result<Self, String> {
         let payload = Self(document.number);
-        match document == Document::from(payload) {
-            true => Ok(payload),
-            false => Err(format!("the value has changed: {document:?}")),
+        if document == Document::from(payload) {
+            Ok(payload)
+        } else {
+            Err(format!("the value has changed: {document:?}"))
         }
     }
 }

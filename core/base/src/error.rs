@@ -237,9 +237,10 @@ macro_rules! classify {
         {
             fn from(error: $error) -> Self {
                 let kind = $crate::error::Classify::kind(&error);
-                match $crate::error::Classify::may_have_applied(&error) {
-                    true => $crate::error::uncertain(kind, error),
-                    false => Self::new(kind, error),
+                if $crate::error::Classify::may_have_applied(&error) {
+                    $crate::error::uncertain(kind, error)
+                } else {
+                    Self::new(kind, error)
                 }
             }
         }

@@ -221,7 +221,9 @@ impl Detector {
             {
                 let round_trip = u32::try_from(rtt.as_nanos() / self.period.as_nanos());
                 threshold = threshold.saturating_add(round_trip.unwrap_or(u32::MAX));
-                probes.extend((state.gap >= PROBE_AFTER).then_some(*peer));
+                if state.gap >= PROBE_AFTER {
+                    probes.push(*peer);
+                }
             }
             if state.gap >= threshold.min(THRESHOLD_MAX) {
                 self.suspects.insert(*peer);

@@ -35,9 +35,10 @@ pub fn escape_within(text: &str, len_max: usize) -> String {
     // The length of the longest prefix that leaves room for the ellipsis.
     let mut prefix_len = 0;
     for char in text.chars() {
-        match is_unprintable(char) {
-            true => escaped.extend(char.escape_default()),
-            false => escaped.push(char),
+        if is_unprintable(char) {
+            escaped.extend(char.escape_default());
+        } else {
+            escaped.push(char);
         }
         if escaped.len() > len_max {
             escaped.truncate(prefix_len);

@@ -232,9 +232,10 @@ impl<T: Decode> Decode for Option<T> {
     type Types = T::Types;
 
     fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
-        Ok(match from.next()? {
-            true => Some(T::decode(from, types)?),
-            false => None,
+        Ok(if from.next()? {
+            Some(T::decode(from, types)?)
+        } else {
+            None
         })
     }
 }

@@ -131,9 +131,10 @@ impl FrozenContents {
     /// Returns the number of elements or of held keys in `keys`.
     #[must_use]
     pub fn count(&self, keys: KeyRange) -> usize {
-        match keys == ALL_KEYS && self.leases().is_none() {
-            true => self.contents.item_count(),
-            false => self.as_changes(keys).count(),
+        if keys == ALL_KEYS && self.leases().is_none() {
+            self.contents.item_count()
+        } else {
+            self.as_changes(keys).count()
         }
     }
 

@@ -51,9 +51,12 @@ impl Decode for AnyKey {
 
     fn decode(from: &mut Decoder<'_>, key_type: KeyType) -> Result<Self, ElementDecodeError> {
         let bytes = from.next()?;
-        let key = (key_type.decode)(bytes).map_err(|error| match value::is_well_formed(bytes) {
-            true => ElementDecodeError::IncompatibleKey(error),
-            false => ElementDecodeError::Malformed("a key is not a valid encoding"),
+        let key = (key_type.decode)(bytes).map_err(|error| {
+            if value::is_well_formed(bytes) {
+                ElementDecodeError::IncompatibleKey(error)
+            } else {
+                ElementDecodeError::Malformed("a key is not a valid encoding")
+            }
         })?;
         let incompatible =
             |reason: &str| ElementDecodeError::IncompatibleKey((key_type.error)(&reason));

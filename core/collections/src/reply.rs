@@ -82,15 +82,17 @@ layouts! {
     [] WasPresent => bool, |reply| Ok(take::<Option<&[u8]>>(reply)?.is_some());
     [] WasAbsent => bool, |reply| Ok(!WasPresent::take(reply)?);
     [T: Value] Stored<T> => T, |reply| element::decode(take(reply)?);
-    [T: Layout] Option<T> => Option<T::Output>, |reply| match take(reply)? {
-        false => Ok(None),
-        true => T::take(reply).map(Some),
-    };
+    [T: Layout] Option<T> => Option<T::Output>, |reply| if take(reply)? {
+T::take(reply).map(Some)
+} else {
+Ok(None)
+};
     [T: Layout, E: Layout] Result<T, E> => Result<T::Output, E::Output>,
-        |reply| match take(reply)? {
-            false => T::take(reply).map(Ok),
-            true => E::take(reply).map(Err),
-        };
+        |reply| if take(reply)? {
+E::take(reply).map(Err)
+} else {
+T::take(reply).map(Ok)
+};
     [A: Layout, B: Layout] (A, B) => (A::Output, B::Output),
         |reply| Ok((A::take(reply)?, B::take(reply)?));
     [A: Layout, B: Layout, C: Layout] (A, B, C) => (A::Output, B::Output, C::Output),

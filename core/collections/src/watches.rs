@@ -392,7 +392,11 @@ impl WatchTable {
                 Cut::At(key.clone(), KeySide::Below),
                 Cut::At(key.clone(), KeySide::Above),
             );
-            let touched = (self.idle.find_all_overlap(&point).into_iter()).flat_map(|(_, all)| all);
+            let touched = self
+                .idle
+                .find_all_overlap(&point)
+                .into_iter()
+                .flat_map(|(_, all)| all);
             for watch in Vec::from_iter(touched.copied()) {
                 self.make_ready(watch, number);
                 woken.insert(watch.watcher);
@@ -474,7 +478,8 @@ mod tests {
         fn write(&mut self, generation: u8, index: u64, commands: &[&[u64]]) {
             let change = |key: &u64| AnyChange::Set(SetChange::Inserted(AnyKey::new(*key)));
             for keys in commands {
-                (self.history).push(Index(index), 1, keys.iter().map(change).collect());
+                self.history
+                    .push(Index(index), 1, keys.iter().map(change).collect());
             }
             self.now = version(generation, index);
             drop(self.table.dispatch(Published {
@@ -595,7 +600,9 @@ mod tests {
     fn a_write_readies_exactly_the_watches_of_its_key_and_the_others_never_lag() {
         let bounds = (1..4).flat_map(|key| [Bound::Included(key), Bound::Excluded(key)]);
         let bounds = Vec::from_iter(bounds.chain([Bound::Unbounded]));
-        let ranges = (bounds.iter()).flat_map(|start| bounds.iter().map(|end| (*start, *end)));
+        let ranges = bounds
+            .iter()
+            .flat_map(|start| bounds.iter().map(|end| (*start, *end)));
         let mut replica = Replica::default();
         replica.write(1, 1, &[&[9]]);
         let watches = Vec::from_iter(ranges.map(|range: (Bound<u64>, _)| {

@@ -49,9 +49,10 @@ impl BootstrapPeer {
 
     /// Checks that a peer without an id has at most one address.
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        match self.id.is_none() && self.addresses.len() + self.hosts.len() > 1 {
-            true => Err(several_peers(self)),
-            false => Ok(()),
+        if self.id.is_none() && self.addresses.len() + self.hosts.len() > 1 {
+            Err(several_peers(self))
+        } else {
+            Ok(())
         }
     }
 
@@ -127,7 +128,10 @@ impl FromStr for BootstrapPeer {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         // Each listed node would count itself as the one peer of such a list, and as its quorum.
         let has_id = |part: &str| part.contains('@');
-        if (text.split_once(',')).is_some_and(|(first, rest)| !has_id(first) || has_id(rest)) {
+        if text
+            .split_once(',')
+            .is_some_and(|(first, rest)| !has_id(first) || has_id(rest))
+        {
             return Err(several_peers(text));
         }
         if text.contains('@') {

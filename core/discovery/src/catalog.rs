@@ -143,7 +143,9 @@ impl Catalog {
         Self {
             local: Some(local),
             max_rtt: config.max_rtt,
-            overdue_for: (config.purge_after).saturating_sub(config.announce_interval_max()),
+            overdue_for: config
+                .purge_after
+                .saturating_sub(config.announce_interval_max()),
             awaits_sync: config.bootstrap.iter().any(|peer| peer.id != Some(local)),
             ..Self::default()
         }

@@ -453,9 +453,10 @@ impl Discovery {
         }
         let local = self.own.id();
         let mut ctx = context!(self, now);
-        let peer = match ctx.prefers_long_lived() {
-            true => ctx.long_lived_peer(|record| *record.entry.id() != local),
-            false => ctx.random_peer(|peer| *peer != local),
+        let peer = if ctx.prefers_long_lived() {
+            ctx.long_lived_peer(|record| *record.entry.id() != local)
+        } else {
+            ctx.random_peer(|peer| *peer != local)
         };
         if let Some(address) = peer.or_else(|| self.views.random_passive(&mut ctx)) {
             self.sessions.open(&mut ctx, address, None);

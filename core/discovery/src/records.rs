@@ -164,9 +164,10 @@ impl Records {
         if age >= self.purge_after {
             return Err(EntryRefusal::Stale);
         }
-        let expires = match mutant!(self, EntryAgeIgnored) {
-            true => now + self.purge_after,
-            false => now + (self.purge_after - age),
+        let expires = if mutant!(self, EntryAgeIgnored) {
+            now + self.purge_after
+        } else {
+            now + (self.purge_after - age)
         };
         if self.is_blocked(&entry, expires) && !mutant!(self, PurgedEntryAccepted) {
             return Err(EntryRefusal::Stale);
@@ -197,9 +198,10 @@ impl Records {
         let Some(purged) = self.purged.get(&entry.id) else {
             return false;
         };
-        let margin = match mutant!(self, TransitTimeIgnored) {
-            true => Duration::ZERO,
-            false => TRANSIT_TIME_MAX,
+        let margin = if mutant!(self, TransitTimeIgnored) {
+            Duration::ZERO
+        } else {
+            TRANSIT_TIME_MAX
         };
         let is_later_run = entry.incarnation != purged.incarnation
             && expires > purged.expires + margin
@@ -324,9 +326,10 @@ impl Records {
         if self.purged_queue.len() == PURGED_MAX {
             self.forget_oldest_purged();
         }
-        let until = match mutant!(self, PurgedEntryNeverForgotten) {
-            true => Instant::FAR_FUTURE,
-            false => now + self.purge_after,
+        let until = if mutant!(self, PurgedEntryNeverForgotten) {
+            Instant::FAR_FUTURE
+        } else {
+            now + self.purge_after
         };
         let purged_entry = PurgedEntry {
             version: record.version,

@@ -31,9 +31,10 @@ impl Weight {
 
     /// Returns the weight of the peer of `record`.
     pub(super) fn of_record(records: &Records, now: Instant, record: &Record) -> Self {
-        match records.catalog().is_record_overdue(now, record) {
-            true => Self::OVERDUE,
-            false => Self::of_uptime(record.entry.announced_uptime()),
+        if records.catalog().is_record_overdue(now, record) {
+            Self::OVERDUE
+        } else {
+            Self::of_uptime(record.entry.announced_uptime())
         }
     }
 
@@ -57,8 +58,9 @@ pub(super) fn is_older(records: &Records, now: Instant, record: &Record) -> bool
     };
     let uptime = |it: &Record| it.entry.announced_uptime() + records.age(now, it);
     let rank = |it: &Record| (it.version.run, it.entry.id);
-    match uptime(record).abs_diff(uptime(own)) > TRANSIT_TIME_MAX {
-        true => uptime(record) > uptime(own),
-        false => rank(record) < rank(own),
+    if uptime(record).abs_diff(uptime(own)) > TRANSIT_TIME_MAX {
+        uptime(record) > uptime(own)
+    } else {
+        rank(record) < rank(own)
     }
 }

@@ -49,9 +49,10 @@ impl<C: Collection> Replicated for C {
         builder: CollectionBuilder<'_, C>,
         is_online: bool,
     ) -> BoxFuture<'_, Result<Writer<C>, Error>> {
-        let mode = match is_online {
-            true => OpenMode::OnlineWriter,
-            false => OpenMode::Writer,
+        let mode = if is_online {
+            OpenMode::OnlineWriter
+        } else {
+            OpenMode::Writer
         };
         let opening = open::<C>(builder.network, builder.id, builder.config, mode);
         Box::pin(async move { opening.await.map(Writer::new) })

@@ -313,7 +313,7 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
         limit: usize,
     ) -> Result<Queried<Vec<K>>, QueryError> {
         let key = |row: Row| decode(row.key.as_ref());
-        (self.access)
+        self.access
             .rows(
                 ReadMode::Strong,
                 RowQuery::keys(encode_keys(range)?, limit),

@@ -380,9 +380,10 @@ impl CollectionConfig {
 
     /// Returns the leadership preference of a writer with this configuration.
     pub(crate) const fn preference(&self) -> LeadershipPreference {
-        match self.votes {
-            true => LeadershipPreference::Normal,
-            false => LeadershipPreference::Observer,
+        if self.votes {
+            LeadershipPreference::Normal
+        } else {
+            LeadershipPreference::Observer
         }
     }
 

@@ -98,9 +98,10 @@ impl ClientService for CollectionService {
     }
 
     fn window_growth(&self) -> WindowGrowth {
-        match self.types.has_leases() {
-            true => WindowGrowth::UntilCommand,
-            false => WindowGrowth::Adaptive,
+        if self.types.has_leases() {
+            WindowGrowth::UntilCommand
+        } else {
+            WindowGrowth::Adaptive
         }
     }
 
@@ -263,10 +264,12 @@ impl GatewayWatches {
             answer.version = Some(version);
             size += len;
             if size - sent >= PART_BYTES {
-                (answer.parts).push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
+                answer
+                    .parts
+                    .push(encode(&CollectionReply::Changes(std::mem::take(&mut part))));
                 sent = size;
             }
-            next = (self.shared.snapshot).with_watches(|table, published| {
+            next = self.shared.snapshot.with_watches(|table, published| {
                 table.next(watch, published.filter(|_| size < CHANGES_BYTES)?.changes)
             });
         }
@@ -288,11 +291,15 @@ impl ClientWatches for GatewayWatches {
     }
 
     fn set_target(&mut self, id: u64, target: Version) {
-        (self.shared.snapshot).set_watch_target(self.id.watch(id), Some(target));
+        self.shared
+            .snapshot
+            .set_watch_target(self.id.watch(id), Some(target));
     }
 
     fn remove(&mut self, id: u64) {
-        (self.shared.snapshot).with_watches(|table, _| table.remove(self.id.watch(id)));
+        self.shared
+            .snapshot
+            .with_watches(|table, _| table.remove(self.id.watch(id)));
     }
 
     fn request_progress(&mut self) {
@@ -325,6 +332,10 @@ impl ClientWatches for GatewayWatches {
 
 impl Drop for GatewayWatches {
     fn drop(&mut self) {
-        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id)));
+        drop(
+            self.shared
+                .snapshot
+                .with_watches(|table, _| table.close(self.id)),
+        );
     }
 }

@@ -310,13 +310,13 @@ pub(super) fn exchanged<C, R, F>(
     index: &ResultIndex<Result<R, F>>,
 ) -> Exchanged<C, R, F> {
     let Executed { version, output } = committed.map_err(WriteError::typed)?;
-    let output =
-        output
-            .get(index)
-            .map_err(|cause| match reply::is_failure(output.reply(index)) {
-                true => WriteError::Undecodable(UndecodableValue::new(None, cause)),
-                false => CommandError::Undecodable(cause).into(),
-            })?;
+    let output = output.get(index).map_err(|cause| {
+        if reply::is_failure(output.reply(index)) {
+            WriteError::Undecodable(UndecodableValue::new(None, cause))
+        } else {
+            CommandError::Undecodable(cause).into()
+        }
+    })?;
     Ok(match output {
         Ok(output) => Ok(Executed { version, output }),
         Err(output) => Err(Executed { version, output }),

@@ -145,9 +145,10 @@ impl ReplicatedState for CollectionMember {
                 push_refusal(outputs);
                 continue;
             };
-            let readers = match bytes.len() >= LONG_COMMAND {
-                true => Readers::UseView,
-                false => Readers::Wait,
+            let readers = if bytes.len() >= LONG_COMMAND {
+                Readers::UseView
+            } else {
+                Readers::Wait
             };
             let response = self.change(readers, |machine| machine.apply(context, &command));
             if matches!(response.outcome, Outcome::Unordered) {

@@ -127,10 +127,14 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
         ttl: Option<Duration>,
         apply: Box<dyn FnMut(Option<V>) -> Option<V> + Send>,
     ) -> Updated<V> {
-        let queues =
-            (self.access.updates).get_or_init(|| Arc::new(UpdateQueues::<K, V>::default()));
-        let queues: Arc<UpdateQueues<K, V>> =
-            (queues.clone().downcast()).expect("a map has one pair of types");
+        let queues = self
+            .access
+            .updates
+            .get_or_init(|| Arc::new(UpdateQueues::<K, V>::default()));
+        let queues: Arc<UpdateQueues<K, V>> = queues
+            .clone()
+            .downcast()
+            .expect("a map has one pair of types");
         // The barrier is dropped after `result`, which closes the reply.
         let barrier = SubmitBarrier(&queues);
         let commands = &self.access.access.commands;
@@ -156,7 +160,8 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
             };
             commands.tasks.spawn("update a key", updater.run());
         }
-        let result = (commands.tasks)
+        let result = commands
+            .tasks
             .timeout(commands.command_timeout, "update", result)
             .await;
         drop(barrier);
@@ -296,7 +301,9 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
 }
 
 fn set_submitted<V>(updates: &[QueuedUpdate<V>], is_submitted: bool) {
-    (updates.iter()).for_each(|it| it.is_submitted.store(is_submitted, Ordering::SeqCst));
+    updates
+        .iter()
+        .for_each(|it| it.is_submitted.store(is_submitted, Ordering::SeqCst));
 }
 
 fn encode<V: Value>(value: &V) -> Result<Bytes, CommandError<()>> {

@@ -364,7 +364,11 @@ impl MemberWatch {
 
 impl Drop for MemberWatch {
     fn drop(&mut self) {
-        drop((self.shared.snapshot).with_watches(|table, _| table.close(self.id.watcher)));
+        drop(
+            self.shared
+                .snapshot
+                .with_watches(|table, _| table.close(self.id.watcher)),
+        );
     }
 }
 
@@ -491,7 +495,9 @@ async fn reload_in_task(
         let _ = reply.send(reload(&access, keys).await);
     });
     commands.tasks.spawn("reload a watch", task.map(drop));
-    (reloaded.await).unwrap_or(Err(QueryError::Stopped(Stopped::ShutDown)))
+    reloaded
+        .await
+        .unwrap_or(Err(QueryError::Stopped(Stopped::ShutDown)))
 }
 
 /// Reads the contents of a watch that has lagged, however long that takes.
@@ -513,7 +519,11 @@ async fn reload(access: &CollectionAccess, keys: EncodedRange) -> WatchedRows {
                 return Ok((lagged.into_iter().collect(), rows.version));
             }
             Err(QueryError::Busy | QueryError::Unreachable(_)) => {
-                (access.access.groups.sleep(BUSY_DELAY, "reload a watch")).await;
+                access
+                    .access
+                    .groups
+                    .sleep(BUSY_DELAY, "reload a watch")
+                    .await;
             }
             Err(error) => return Err(error),
         }

@@ -9,9 +9,10 @@ use crate::runtime::{ConnectionError, DialError, StreamError};
 pub(crate) fn describe_attempt(peer: &PeerAddr) -> String {
     let addresses = peer.addresses.iter().map(ToString::to_string);
     let tried = Vec::from_iter(addresses.chain(peer.hosts.iter().map(ToString::to_string)));
-    match tried.is_empty() {
-        true => "no address is known".to_owned(),
-        false => format!("tried {}", tried.join(", ")),
+    if tried.is_empty() {
+        "no address is known".to_owned()
+    } else {
+        format!("tried {}", tried.join(", "))
     }
 }
 

@@ -382,9 +382,10 @@ pub(crate) async fn linger_expired(
         if next == end {
             return;
         }
-        missed_acks = match connection.received() == received {
-            true => missed_acks + 1,
-            false => 0,
+        missed_acks = if connection.received() == received {
+            missed_acks + 1
+        } else {
+            0
         };
     }
 }

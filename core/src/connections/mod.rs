@@ -187,9 +187,10 @@ impl Connections {
 
     /// Returns the addresses at which other nodes dial this node.
     pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
-        match self.0.advertised.is_empty() {
-            true => self.0.endpoint.addresses(),
-            false => self.0.advertised.clone(),
+        if self.0.advertised.is_empty() {
+            self.0.endpoint.addresses()
+        } else {
+            self.0.advertised.clone()
         }
     }
 

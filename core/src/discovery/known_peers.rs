@@ -58,9 +58,12 @@ fn parse(text: &str) -> Vec<StoredPeer> {
 }
 
 fn format(peers: &[StoredPeer]) -> String {
-    let line = |peer: &StoredPeer| match peer.is_established {
-        true => format!("{}\n", peer.address),
-        false => format!("{}{NEWCOMER_SUFFIX}\n", peer.address),
+    let line = |peer: &StoredPeer| {
+        if peer.is_established {
+            format!("{}\n", peer.address)
+        } else {
+            format!("{}{NEWCOMER_SUFFIX}\n", peer.address)
+        }
     };
     peers.iter().map(line).collect()
 }

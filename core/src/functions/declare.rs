@@ -43,9 +43,10 @@ pub trait FunctionDef {
     /// Returns a caller builder with the declared id and options.
     fn caller(network: &Network) -> CallerBuilder<Self::Request, Self::Reply, Self::Error> {
         let caller = Self::configure_caller(network.functions().caller(Self::ID));
-        match Self::IS_IDEMPOTENT {
-            true => caller.idempotent(),
-            false => caller,
+        if Self::IS_IDEMPOTENT {
+            caller.idempotent()
+        } else {
+            caller
         }
     }
 }

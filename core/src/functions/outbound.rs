@@ -366,7 +366,10 @@ impl Drop for StreamDriver {
         self.stream.handle(CallerInput::Lost);
         let peer = self.stream.peer;
         let mut streams = self.outbound.streams.lock().ignore_poison();
-        if (streams.get(&peer)).is_some_and(|latest| Arc::ptr_eq(latest, &self.stream)) {
+        if streams
+            .get(&peer)
+            .is_some_and(|latest| Arc::ptr_eq(latest, &self.stream))
+        {
             streams.remove(&peer);
         }
     }

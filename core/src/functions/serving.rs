@@ -172,7 +172,9 @@ impl FunctionServer {
 
     /// Returns whether `caller` is known to have the required tickets.
     pub(super) fn is_authorized(&self, caller: &PeerId) -> bool {
-        (self.gate.as_ref()).is_none_or(|gate| gate.decision(caller) == Some(true))
+        self.gate
+            .as_ref()
+            .is_none_or(|gate| gate.decision(caller) == Some(true))
     }
 
     /// Admits the call of an authorized caller.
@@ -263,9 +265,13 @@ impl FunctionServer {
         let slot = match admitted {
             Admitted::Yes(slot) => slot,
             Admitted::NotYet(arrived, _permit) => {
+                let credentials = CallCredentials {
+                    caller,
+                    tickets: call.tickets,
+                };
                 crate::select! {
                     () = responder.cancelled() => return Err(None),
-                    authorized = self.authorize(CallCredentials { caller, tickets: call.tickets }) => authorized?,
+                    authorized = self.authorize(credentials) => authorized?,
                 }
                 responder.report_validated();
                 self.admit(arrived, caller, &call)?

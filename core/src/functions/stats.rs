@@ -101,9 +101,10 @@ impl Drop for Inflight<'_> {
     fn drop(&mut self) {
         let mut stats = self.counters.0.lock().ignore_poison();
         stats.inflight -= 1;
-        match self.is_served {
-            true => stats.served += 1,
-            false => stats.failed += 1,
+        if self.is_served {
+            stats.served += 1;
+        } else {
+            stats.failed += 1;
         }
     }
 }

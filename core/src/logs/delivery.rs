@@ -83,7 +83,7 @@ impl<T> LogDelivery<T> {
     /// ```
     pub fn ack(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         let claimed = Vec::from_iter(self.state.succeed());
-        (self.state.clone()).send(LogControl::Acknowledge(claimed))
+        self.state.clone().send(LogControl::Acknowledge(claimed))
     }
 
     /// Ends this delivery, so that the message is delivered again after a backoff. After the last
@@ -110,7 +110,9 @@ impl<T> LogDelivery<T> {
     /// ```
     pub fn retry(&self) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.fail();
-        (self.state.clone()).send(LogControl::Retry(self.state.claimed, None))
+        self.state
+            .clone()
+            .send(LogControl::Retry(self.state.claimed, None))
     }
 
     /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff. The
@@ -132,7 +134,9 @@ impl<T> LogDelivery<T> {
         delay: Duration,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.fail();
-        (self.state.clone()).send(LogControl::Retry(self.state.claimed, Some(delay)))
+        self.state
+            .clone()
+            .send(LogControl::Retry(self.state.claimed, Some(delay)))
     }
 
     /// Ends this delivery, and turns the message into a dead letter without further attempts.
@@ -159,7 +163,9 @@ impl<T> LogDelivery<T> {
         reason: &str,
     ) -> impl Future<Output = Result<(), LogError>> + Send + use<T> {
         self.state.fail();
-        (self.state.clone()).send(LogControl::Reject(self.state.claimed, to_reason(reason)))
+        self.state
+            .clone()
+            .send(LogControl::Reject(self.state.claimed, to_reason(reason)))
     }
 
     /// Restarts the timeout of this delivery.
@@ -297,7 +303,9 @@ impl DeliveryState {
         let ConsumerGuard { log, workers, .. } = &*self.consumer;
         if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
             // If this fails, the acknowledgement is merely late.
-            let _ = (self.execute(LogControl::Retry(self.claimed, Some(Duration::ZERO)))).await;
+            let _ = self
+                .execute(LogControl::Retry(self.claimed, Some(Duration::ZERO)))
+                .await;
             let until = workers.runtime.now() + LATE_ACK_DELAY;
             workers.runtime.sleep_until(until, "late ack").await;
         }
@@ -308,14 +316,13 @@ impl DeliveryState {
     }
 
     async fn execute(&self, control: LogControl) -> Result<u64, LogError> {
-        match self.is_of_current_generation() {
-            true => {
-                self.consumer
-                    .log
-                    .control(&self.consumer.name, control)
-                    .await
-            }
-            false => Err(LogRefusal::DeliveryEnded.into()),
+        if self.is_of_current_generation() {
+            self.consumer
+                .log
+                .control(&self.consumer.name, control)
+                .await
+        } else {
+            Err(LogRefusal::DeliveryEnded.into())
         }
     }
 }

@@ -96,7 +96,10 @@ impl MessageFetcher {
             let end = status.lineage.end();
             // A single lookup reads one batch, and a reader that continues reads more each time.
             // Such a reader may skip the messages of other workers.
-            if (offset.checked_sub(self.read_end)).is_none_or(|gap| gap > self.read_ahead) {
+            if offset
+                .checked_sub(self.read_end)
+                .is_none_or(|gap| gap > self.read_ahead)
+            {
                 self.read_ahead = 0;
             }
             let offsets = offset..offset.saturating_add(self.read_ahead).saturating_add(1);

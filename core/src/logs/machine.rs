@@ -172,9 +172,9 @@ impl LogMachine {
                 }
                 Ok(LogReply::Appended(appended))
             }
-            LogOperation::Control(name, control) => {
-                (state.control(config, name, control, context)).map(LogReply::Controlled)
-            }
+            LogOperation::Control(name, control) => state
+                .control(config, name, control, context)
+                .map(LogReply::Controlled),
             LogOperation::Work(command) => {
                 Ok(LogReply::Worked(state.work(config, command, context)))
             }

@@ -237,7 +237,10 @@ impl LogAccess {
     /// Delays the repetition of an operation that has failed with `error`.
     pub(super) async fn pause(&self, error: &LogError) {
         self.warn(error);
-        (self.access.groups.sleep(RETRY_PAUSE, "retry of a worker")).await;
+        self.access
+            .groups
+            .sleep(RETRY_PAUSE, "retry of a worker")
+            .await;
     }
 
     /// Runs a query, and returns the parts of its result. Cancel safe.
@@ -287,9 +290,10 @@ impl LogAccess {
 }
 
 pub(super) fn check_key(key: Option<&[u8]>) -> Result<(), LogError> {
-    match key.is_some_and(|key| key.len() > KEY_LEN_MAX) {
-        true => Err(LogRefusal::KeyTooLong.into()),
-        false => Ok(()),
+    if key.is_some_and(|key| key.len() > KEY_LEN_MAX) {
+        Err(LogRefusal::KeyTooLong.into())
+    } else {
+        Ok(())
     }
 }
 

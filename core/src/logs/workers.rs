@@ -246,7 +246,9 @@ impl WorkersDriver {
             .into_iter()
             .flat_map(|(_, queues)| queues.into_keys());
         match result.map_err(WorkerFailure::Driver) {
-            Ok(found) => (found.into_iter()).for_each(|(queue, it)| client.observe(queue, it)),
+            Ok(found) => found
+                .into_iter()
+                .for_each(|(queue, it)| client.observe(queue, it)),
             Err(failure) => watched.for_each(|(name, _)| client.fail(&name, &failure)),
         }
     }

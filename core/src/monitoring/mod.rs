@@ -176,7 +176,9 @@ impl Metrics {
             slow_syncs: self.store.as_ref().map(Store::slow_syncs),
             disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
-            groups: (groups.groups.into_iter())
+            groups: groups
+                .groups
+                .into_iter()
                 .map(|it| ExportedLog::complete(&self.groups, it))
                 .collect(),
             is_joining_groups: groups.is_joining,

@@ -513,9 +513,10 @@ impl Local {
     /// # Errors
     /// Returns [`Stopped::ShutDown`] if the node has started to shut down.
     pub fn online(&self) -> std::future::Ready<Result<(), Stopped>> {
-        std::future::ready(match self.depart.is_cancelled() {
-            true => Err(Stopped::ShutDown),
-            false => Ok(()),
+        std::future::ready(if self.depart.is_cancelled() {
+            Err(Stopped::ShutDown)
+        } else {
+            Ok(())
         })
     }
 

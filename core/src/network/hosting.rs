@@ -254,9 +254,10 @@ impl GroupHost {
             // The application can cancel a join that the host has relied on. The host's own failed
             // join must wait for the timer.
             let member_ended = async {
-                match has_failed {
-                    true => std::future::pending().await,
-                    false => ended.changed().await,
+                if has_failed {
+                    std::future::pending().await
+                } else {
+                    ended.changed().await
                 }
             };
             crate::select! {

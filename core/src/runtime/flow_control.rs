@@ -240,9 +240,10 @@ impl ReceiveWindow {
         // A queue shows that the path is full. A larger window would only lengthen the queue, and
         // delay all other traffic on the path.
         let has_queue = rtt.smoothed > rtt.min + rtt.min / 4;
-        let target = match has_queue {
-            true => self.bdp.saturating_add(self.bdp / 2),
-            false => self.bdp.saturating_mul(GAIN),
+        let target = if has_queue {
+            self.bdp.saturating_add(self.bdp / 2)
+        } else {
+            self.bdp.saturating_mul(GAIN)
         };
         // A credit cannot be revoked. The limit must even advance while the window shrinks, because
         // a producer disconnects a consumer that appears to read nothing.

@@ -69,7 +69,9 @@ impl Capacity {
     pub(super) fn extension_max(self, messages: u64, bytes: usize) -> u64 {
         let average = (bytes as u64 / messages.max(1)).max(1);
         let capacity = self.messages.max(self.bytes as u64 / average);
-        (capacity.saturating_add(EXTENSION_LEN_MAX as u64 / average)).saturating_sub(messages)
+        capacity
+            .saturating_add(EXTENSION_LEN_MAX as u64 / average)
+            .saturating_sub(messages)
     }
 
     /// Returns whether a queue has reached the message limit.

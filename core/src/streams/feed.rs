@@ -111,16 +111,18 @@ impl ConsumerFeed {
     pub(crate) fn set_source(&mut self, source: Option<PeerId>) {
         let catalog = self.streams.0.discovery.catalog();
         // The statistics must continue to show the missed messages of a source that has left.
-        (self.counters).retain(|peer, it| it.has_missed() || catalog.get(peer).is_some());
+        self.counters
+            .retain(|peer, it| it.has_missed() || catalog.get(peer).is_some());
         source.map(|peer| self.counters(peer));
         let mut table = SubscriptionTable::default();
         for (peer, counters) in &self.counters {
             let is_source = source == Some(*peer);
             let row = SubscriptionRow {
                 entry: entry(&catalog, peer),
-                state: match is_source {
-                    true => SubscriptionState::Subscribed,
-                    false => SubscriptionState::Standby,
+                state: if is_source {
+                    SubscriptionState::Subscribed
+                } else {
+                    SubscriptionState::Standby
                 },
                 is_best_effort: false,
                 since: is_source.then(|| self.tasks().runtime().now()),

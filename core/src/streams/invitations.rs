@@ -248,9 +248,10 @@ impl MachineHost for WaitDriver {
     }
 
     fn end_turn(&mut self, _: &ConsumerWait) -> ControlFlow<()> {
-        match self.has_ended {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if self.has_ended {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     }
 }

@@ -124,9 +124,10 @@ impl<D: Datum> Producer<D> {
     /// ```
     pub async fn send(&self, message: D) -> Result<(), Error> {
         poll_fn(|cx| self.poll_turn(cx)).await?;
-        let mut pushed = match self.core.fanout.is_held() {
-            true => Err(PushError::Offline),
-            false => self.push(&message, false),
+        let mut pushed = if self.core.fanout.is_held() {
+            Err(PushError::Offline)
+        } else {
+            self.push(&message, false)
         };
         if matches!(pushed, Err(PushError::Offline | PushError::Full)) {
             // A handle stores one waker, so each waiting call uses its own clone.

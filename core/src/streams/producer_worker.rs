@@ -324,9 +324,10 @@ impl MachineHost for ProducerWorker {
                 self.leaving.push(id);
             }
             Output::Examine => {
-                let live = match self.draining {
-                    true => self.awaited_by_close(),
-                    false => self.core.fanout.examine(),
+                let live = if self.draining {
+                    self.awaited_by_close()
+                } else {
+                    self.core.fanout.examine()
                 };
                 let observations = live.map(|live| self.observe(&live));
                 self.follow_ups.push_back(Input::Examined(observations));
@@ -343,7 +344,9 @@ impl MachineHost for ProducerWorker {
                 self.streams.retired(self.core.stream, self.generation);
                 self.core.fanout.close();
                 let is_awaited = self.awaited_by_close().is_some();
-                self.follow_ups.extend(is_awaited.then_some(Input::Closing));
+                if is_awaited {
+                    self.follow_ups.push_back(Input::Closing);
+                }
             }
             Output::Ended => self.ended = true,
             Output::Event(event) => {
@@ -463,9 +466,10 @@ impl ProducerWorker {
                 taken: active.counters.messages(),
                 report: channel.report,
                 written: written[&active.peer],
-                grace: match is_blocking {
-                    true => active.control.channel.drain_time(),
-                    false => Duration::ZERO,
+                grace: if is_blocking {
+                    active.control.channel.drain_time()
+                } else {
+                    Duration::ZERO
                 },
             });
         observations.collect()
@@ -537,7 +541,11 @@ impl ProducerWorker {
             start: ProducerPosition { instance, next },
             criteria,
             lacks_history: matches!(history_start, HistoryStart::Unavailable),
-            folding: (self.core.folding.clone()).filter(|_| matches!(start_at, StartAt::State(_))),
+            folding: self
+                .core
+                .folding
+                .clone()
+                .filter(|_| matches!(start_at, StartAt::State(_))),
             counters,
             control,
             events: self.events.clone(),

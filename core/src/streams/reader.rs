@@ -267,7 +267,9 @@ impl SubscriptionReader {
             let runtime = self.tasks.runtime();
             let mut timer = None;
             let is_pushed = poll_fn(|cx| {
-                let pushed = (self.inbox).poll_push(cx, attempt, &mut delivery, || runtime.now());
+                let pushed = self
+                    .inbox
+                    .poll_push(cx, attempt, &mut delivery, || runtime.now());
                 if pushed.is_ready() {
                     return Poll::Ready(true);
                 }
@@ -310,10 +312,10 @@ impl SubscriptionReader {
             // On a slow path, the reply can wait a long time behind the frames of other consumers.
             let before = channel.shared_progress();
             let reply = read_reply(channel, guard);
-            match (self
+            match self
                 .tasks
-                .timeout(REPLY_TIMEOUT, "reply to a subscription", reply))
-            .await
+                .timeout(REPLY_TIMEOUT, "reply to a subscription", reply)
+                .await
             {
                 Some(reply) => break reply?,
                 None if channel.shared_progress() != before => {}

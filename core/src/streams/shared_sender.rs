@@ -232,7 +232,8 @@ impl SendChannel {
     /// Drains `chunks`, and waits until they are written and the consumer has room for more. Never
     /// returns if the channel has ended.
     pub(super) async fn write(&self, chunks: &mut Vec<Bytes>) {
-        (self.shared).update(None, |it| it.push(self.id, chunks.drain(..)));
+        self.shared
+            .update(None, |it| it.push(self.id, chunks.drain(..)));
         self.until(|state| state.is_some_and(|it| it.is_ready()))
             .await;
     }

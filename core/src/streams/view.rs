@@ -360,7 +360,9 @@ async fn follow<D: Datum, S: Fold<D>>(
     let now = || Some(runtime.now());
     while let Some(delivery) = poll_fn(|cx| consumer.inbox.poll_take(cx, now)).await {
         let from = &delivery.from;
-        (consumer.inbox).count_read(from, delivery.segment.left().into());
+        consumer
+            .inbox
+            .count_read(from, delivery.segment.left().into());
         if let Some(state) = from.take_state() {
             // The state may be large, so decode it on a blocking thread.
             let decoding =

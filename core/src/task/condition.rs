@@ -144,9 +144,10 @@ impl<T> Condition<T> {
 
     fn current(&self) -> Option<Observation> {
         let observed = (self.observe)().filter(|observed| Some(*observed) != self.ignored);
-        match self.is_negated {
-            false => observed,
-            true => observed.is_none().then_some(Observation::Met),
+        if self.is_negated {
+            observed.is_none().then_some(Observation::Met)
+        } else {
+            observed
         }
     }
 }

@@ -77,9 +77,10 @@ mod tests {
             self.timers.fetch_add(1, Relaxed);
             let now = self.now.clone();
             Box::pin(poll_fn(move |_| {
-                match deadline.as_nanos() <= now.load(Relaxed) {
-                    true => Poll::Ready(()),
-                    false => Poll::Pending,
+                if deadline.as_nanos() <= now.load(Relaxed) {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
                 }
             }))
         }

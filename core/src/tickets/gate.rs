@@ -53,9 +53,12 @@ impl Validators {
             });
             all.collect()
         };
-        let join = |all: BTreeSet<(String, _, _)>| match all.is_empty() {
-            true => "none".to_owned(),
-            false => Vec::from_iter(all.into_iter().map(|it| it.0)).join(" and "),
+        let join = |all: BTreeSet<(String, _, _)>| {
+            if all.is_empty() {
+                "none".to_owned()
+            } else {
+                Vec::from_iter(all.into_iter().map(|it| it.0)).join(" and ")
+            }
         };
         let ours = describe(self);
         let theirs = describe(other);

@@ -115,9 +115,10 @@ where
     }
 
     fn validate(&self, ticket: &[u8], holder: &Holder<'_>) -> Result<Expiration, InvalidTicket> {
-        match (self.predicate)(ticket, holder) {
-            true => Ok(Expiration::Never),
-            false => Err(InvalidTicket::new("the predicate rejected the ticket")),
+        if (self.predicate)(ticket, holder) {
+            Ok(Expiration::Never)
+        } else {
+            Err(InvalidTicket::new("the predicate rejected the ticket"))
         }
     }
 }

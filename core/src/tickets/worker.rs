@@ -436,9 +436,12 @@ fn best(
         let result = AssertUnwindSafe(|| validator.validate(ticket, holder));
         let result = catch_unwind(result)
             .unwrap_or_else(|_| Err(InvalidTicket::new("the validator has panicked")));
-        let result = result.and_then(|until| match until.is_expired(holder.now()) {
-            true => Err(InvalidTicket::new("the ticket has expired")),
-            false => Ok(until),
+        let result = result.and_then(|until| {
+            if until.is_expired(holder.now()) {
+                Err(InvalidTicket::new("the ticket has expired"))
+            } else {
+                Ok(until)
+            }
         });
         // If all tickets are invalid, the error describes the newest ticket.
         let is_better = match (&best, &result) {

@@ -128,9 +128,10 @@ async fn serve(
     let (start_draining, is_draining) = watch::channel(false);
     let routes = routes.layer(map_request(move |request: Request| {
         let is_refused = *is_draining.borrow() && request.uri().path() == "/readyz";
-        std::future::ready(match is_refused {
-            true => Err((StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down")),
-            false => Ok(request),
+        std::future::ready(if is_refused {
+            Err((StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"))
+        } else {
+            Ok(request)
         })
     }));
     let (close, closed) = tokio::sync::oneshot::channel::<()>();

@@ -91,9 +91,10 @@ async fn main() -> ExitCode {
 async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     if let Some(file) = &options.software {
         let machine = SoftwarePlatform::stored_in(file, Measurements::default())?;
-        let platform = match options.inside {
-            true => machine.platform()?,
-            false => machine.outside()?,
+        let platform = if options.inside {
+            machine.platform()?
+        } else {
+            machine.outside()?
         };
         use_platform(platform);
     }

@@ -339,9 +339,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
                 },
                 Box::new(smalti_consensus::EventLimits {
                     floor: self.number(0),
-                    retention: match self.chance(2) {
-                        true => smalti_consensus::Retention::default().max_messages(self.number(0)),
-                        false => smalti_consensus::Retention::default(),
+                    retention: if self.chance(2) {
+                        smalti_consensus::Retention::default().max_messages(self.number(0))
+                    } else {
+                        smalti_consensus::Retention::default()
                     },
                 }),
             ),

@@ -70,8 +70,9 @@ pub(crate) fn configure(common: &CommonArguments) -> NetworkBuilder {
 
 /// Creates the runtime of the command's node.
 pub(crate) fn runtime(common: &CommonArguments) -> QuicRuntime {
-    match common.dht_node.is_empty() {
-        true => QuicRuntime::new(),
-        false => QuicRuntime::new().with_dht_nodes(common.dht_node.clone()),
+    if common.dht_node.is_empty() {
+        QuicRuntime::new()
+    } else {
+        QuicRuntime::new().with_dht_nodes(common.dht_node.clone())
     }
 }

@@ -187,9 +187,10 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     };
     let key = VerifyingKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))?;
     let is_signed = token.is_signed_by(&key);
-    print(match is_signed {
-        true => "signature is valid\n",
-        false => "signature is invalid for this key\n",
+    print(if is_signed {
+        "signature is valid\n"
+    } else {
+        "signature is invalid for this key\n"
     })?;
     Ok(is_signed && !has_expired)
 }

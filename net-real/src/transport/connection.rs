@@ -61,9 +61,10 @@ impl QuicConnection {
             inner,
             accepted: Arc::new(HalfCounter),
             opened: Arc::new(HalfCounter),
-            streams_permitted: AtomicU32::new(match endpoint.is_restricted() {
-                true => 0,
-                false => endpoint.settings.initial_streams(),
+            streams_permitted: AtomicU32::new(if endpoint.is_restricted() {
+                0
+            } else {
+                endpoint.settings.initial_streams()
             }),
             initial_streams: endpoint.settings.initial_streams(),
             streams_max: endpoint.settings.streams_max,

@@ -132,7 +132,10 @@ impl Credits {
 
     /// Sends the next credit of `window` for the stream `id`.
     pub(super) fn grant(self: &Arc<Self>, id: quinn::StreamId, window: &mut ReceiveWindow) {
-        let age = (self.runtime.now()).saturating_duration_since(self.created_at);
+        let age = self
+            .runtime
+            .now()
+            .saturating_duration_since(self.created_at);
         let rtt = RoundTrip {
             min: self.connection.min_rtt(),
             smoothed: self.connection.rtt(),

@@ -148,9 +148,10 @@ fn check_exemptions(
         let is_excessive = seeds >= SAMPLE_SIZE_MIN
             && exempt.saturating_mul(1_000_000) > seeds.saturating_mul(u64::from(*limit_ppm));
         excessive += u64::from(is_excessive);
-        let status = match is_excessive {
-            true => "too often, failed",
-            false => "allowed",
+        let status = if is_excessive {
+            "too often, failed"
+        } else {
+            "allowed"
         };
         if exempt > 0 {
             writeln!(

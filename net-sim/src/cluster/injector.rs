@@ -101,9 +101,12 @@ impl Aim {
                 false
             }
         };
-        is_selected.then(|| match chance(&mut self.rng, 500_000) {
-            true => Duration::ZERO,
-            false => between(&mut self.rng, Duration::ZERO, DELAY_MAX),
+        is_selected.then(|| {
+            if chance(&mut self.rng, 500_000) {
+                Duration::ZERO
+            } else {
+                between(&mut self.rng, Duration::ZERO, DELAY_MAX)
+            }
         })
     }
 }

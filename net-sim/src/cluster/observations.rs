@@ -126,9 +126,10 @@ impl RunState {
                 None
             }
             Event::Subscribed(stream, producer) => {
-                Some(match seen.subscriptions.insert((host, stream, producer)) {
-                    true => Milestone::Subscription,
-                    false => Milestone::Resubscription,
+                Some(if seen.subscriptions.insert((host, stream, producer)) {
+                    Milestone::Subscription
+                } else {
+                    Milestone::Resubscription
                 })
             }
             Event::MessagesMissed(_) => None,

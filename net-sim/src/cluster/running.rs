@@ -350,9 +350,12 @@ impl<'a> ActiveRun<'a> {
         let state = self.run.lock();
         let hosts = state.hosts.iter().filter(|host| host.is_waited_for());
         let script = self.script.is_some().then(|| "script".to_owned());
-        let named = |host: &HostState| match host.fenced {
-            true => format!("{} (down)", host.name),
-            false => host.name.to_string(),
+        let named = |host: &HostState| {
+            if host.fenced {
+                format!("{} (down)", host.name)
+            } else {
+                host.name.to_string()
+            }
         };
         hosts.map(named).chain(script).chain(workloads).collect()
     }

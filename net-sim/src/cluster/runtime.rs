@@ -213,9 +213,10 @@ impl Transport for SimRuntime {
     fn resolve(&self, host: HostAddr) -> BoxFuture<'_, io::Result<Vec<SocketAddr>>> {
         let found = deployment::resolve(&mut self.run.lock(), self.boot, host.name());
         let with_port = |ip| SocketAddr::new(ip, host.port());
-        let result = match found.is_empty() {
-            true => Err(io::ErrorKind::NotFound.into()),
-            false => Ok(found.into_iter().map(with_port).collect()),
+        let result = if found.is_empty() {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(found.into_iter().map(with_port).collect())
         };
         Box::pin(std::future::ready(result))
     }
@@ -239,13 +240,14 @@ impl Transport for SimRuntime {
         presence: Presence,
         _keys: DhtKeys,
     ) -> io::Result<Box<dyn LocalDiscovery>> {
-        match self.run.lock().uses_local_discovery {
-            true => Ok(Box::new(SimLocalDiscovery::new(
+        if self.run.lock().uses_local_discovery {
+            Ok(Box::new(SimLocalDiscovery::new(
                 self.run.clone(),
                 self.boot,
                 presence,
-            ))),
-            false => Ok(Box::new(NoDiscovery)),
+            )))
+        } else {
+            Ok(Box::new(NoDiscovery))
         }
     }
 }

@@ -258,9 +258,10 @@ impl Simulation {
 
     /// Returns the settings that this seed uses instead of the production defaults.
     pub(crate) fn variation(&self) -> Variation {
-        match self.has_production_settings {
-            true => Variation::default(),
-            false => variation::generate(&Streams::new(self.seed)),
+        if self.has_production_settings {
+            Variation::default()
+        } else {
+            variation::generate(&Streams::new(self.seed))
         }
     }
 

@@ -435,9 +435,10 @@ impl FaultPlan {
             });
             class("fault/full restart", &self.full_restarts, &mut |rng, _| {
                 let node = victim(rng);
-                let stop = match chance(rng, 500_000) {
-                    true => Fault::Terminate(node),
-                    false => Fault::Crash(node),
+                let stop = if chance(rng, 500_000) {
+                    Fault::Terminate(node)
+                } else {
+                    Fault::Crash(node)
                 };
                 (stop, Some(Fault::Restart(node)))
             });

@@ -78,13 +78,14 @@ impl Launcher {
         }
         let ending = ending.unwrap_or_else(|error| format!("cannot be supervised: {error}"));
         let tail = String::from_iter(supervisor.tail.iter().map(|line| format!("\n  {line}")));
-        Err(match supervisor.has_started {
-            true => ChildError::Lost(format!("the process of the run {ending}{tail}")),
-            false => ChildError::NotStarted(format!(
+        Err(if supervisor.has_started {
+            ChildError::Lost(format!("the process of the run {ending}{tail}"))
+        } else {
+            ChildError::NotStarted(format!(
                 "a child process did not reach `check_isolated`; call it on the thread of the test \
                  or of `main`, and ensure that the code before the call can run repeatedly\n\
                  the child {ending}{tail}"
-            )),
+            ))
         })
     }
 
@@ -125,9 +126,10 @@ impl Launcher {
 fn executable() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?;
     // A build during a long test replaces the file, but Linux can still run the old one.
-    match cfg!(target_os = "linux") && !path.exists() {
-        true => Ok("/proc/self/exe".into()),
-        false => Ok(path),
+    if cfg!(target_os = "linux") && !path.exists() {
+        Ok("/proc/self/exe".into())
+    } else {
+        Ok(path)
     }
 }
 
@@ -259,9 +261,10 @@ impl<R: DeserializeOwned> Supervisor<'_, R> {
                 process.group.kill();
             }
         }
-        Ok(match self.has_started {
-            true => describe_hang(&self.step, hang_limit),
-            false => format!("was killed after {seconds} s"),
+        Ok(if self.has_started {
+            describe_hang(&self.step, hang_limit)
+        } else {
+            format!("was killed after {seconds} s")
         })
     }
 

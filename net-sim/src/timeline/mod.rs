@@ -67,9 +67,10 @@ impl Timeline {
         let omitted = recording.omitted;
         let mut items = recording.finish(end);
         for operation in &report.operations {
-            let kind = match operation.is_buggify() {
-                true => TimelineItemKind::Buggify,
-                false => TimelineItemKind::Operation,
+            let kind = if operation.is_buggify() {
+                TimelineItemKind::Buggify
+            } else {
+                TimelineItemKind::Operation
             };
             let label = operation.text.clone();
             items.push(TimelineItem::at(

@@ -218,18 +218,20 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
 fn segment(is_filtered: bool) -> Vec<u8> {
     let mut frame = BytesMut::new();
     let at = WallTime::from_micros(5);
-    let mut writer = match is_filtered {
-        true => SegmentWriter::begin_selected(&mut frame, 7, at),
-        false => SegmentWriter::begin(&mut frame, 7, at),
+    let mut writer = if is_filtered {
+        SegmentWriter::begin_selected(&mut frame, 7, at)
+    } else {
+        SegmentWriter::begin(&mut frame, 7, at)
     };
     for (sequence, message) in [(9, "first"), (300, "second")] {
         let encode = |out: &mut BytesMut| {
             out.extend_from_slice(message.as_bytes());
             Ok::<_, DatumTooLarge>(())
         };
-        let pushed = match is_filtered {
-            true => writer.push_at(&mut frame, sequence, encode),
-            false => writer.push(&mut frame, encode),
+        let pushed = if is_filtered {
+            writer.push_at(&mut frame, sequence, encode)
+        } else {
+            writer.push(&mut frame, encode)
         };
         pushed.expect("the message is short");
     }

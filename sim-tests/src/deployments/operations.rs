@@ -129,9 +129,10 @@ impl DeploymentChecker {
             Operation::Evict(victims, downtime) => {
                 let needs_them = shop.replicas().len() - victims.len() < 2;
                 shop.evict(&victims[..], *downtime).await;
-                let durable = match needs_them {
-                    true => self.limit(START_DELAY + RESTART + setup.dns_cache),
-                    false => planned,
+                let durable = if needs_them {
+                    self.limit(START_DELAY + RESTART + setup.dns_cache)
+                } else {
+                    planned
                 };
                 Limits {
                     memory: planned,
@@ -217,9 +218,10 @@ impl DeploymentChecker {
         // process runs for at least `SUCCESSION`.
         let is_registered = |lost_at| !setup.has_names || began < lost_at + SUCCESSION;
         let has_stale_key = self.board.get().lost_disks_at.is_some_and(is_registered);
-        let expiry = match (setup.has_names || keys_survive) && !has_stale_key {
-            true => Duration::ZERO,
-            false => EXPIRY,
+        let expiry = if (setup.has_names || keys_survive) && !has_stale_key {
+            Duration::ZERO
+        } else {
+            EXPIRY
         };
         START_DELAY + RECOVERY + expiry.max(setup.bootstrap_wait())
     }
@@ -240,17 +242,14 @@ impl DeploymentChecker {
                 self.permit_loss(group, victims);
             }
         }
-        let dns = match loses_disks {
-            true => {
-                self.shop.lose_disks(victims, downtime).await;
-                setup.dns_cache
-            }
-            false => {
-                self.shop.kill(victims);
-                self.sleep(downtime).await;
-                self.shop.start(victims);
-                Duration::ZERO
-            }
+        let dns = if loses_disks {
+            self.shop.lose_disks(victims, downtime).await;
+            setup.dns_cache
+        } else {
+            self.shop.kill(victims);
+            self.sleep(downtime).await;
+            self.shop.start(victims);
+            Duration::ZERO
         };
         let keys_survive = setup.has_disks && !loses_disks;
         let memory = match stops_memory {

@@ -425,12 +425,13 @@ pub fn mutants(
             };
             let name = name(mutant);
             let seconds = hunt.cpu_time.as_secs_f64();
-            let shrinking = match arguments.shrink {
-                true => format!(
+            let shrinking = if arguments.shrink {
+                format!(
                     ", including {:.1} s of shrinking",
                     hunt.shrinking.as_secs_f64()
-                ),
-                false => String::new(),
+                )
+            } else {
+                String::new()
             };
             writeln!(
                 out,

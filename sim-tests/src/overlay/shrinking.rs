@@ -29,7 +29,9 @@ pub(super) fn retain_allowed<T>(
             .operations
             .as_ref()
             .is_none_or(|allowed| allowed.contains(&id));
-        retained.extend(stays.then_some(id));
+        if stays {
+            retained.push(id);
+        }
         stays
     });
     retained

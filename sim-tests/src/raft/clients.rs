@@ -8,7 +8,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_consensus::testing::{Command, CommandId, Harness, Operation, value_of};
 use smalti_consensus::{
     CallId, CommandsBuilder, Generation, Index, Input, LeadershipPreference, Outcome, ReadError,
-    ReadId, Version,
+    ReadId,
 };
 use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
@@ -230,9 +230,10 @@ impl RaftClients {
         if is_administered && !leads && configured == LeadershipPreference::Normal {
             // With a factor of 1, the preference affects leadership transfers but does not lengthen
             // the election timeout, so the time limits of the checks still hold.
-            let preference = match client.acts.is_multiple_of(2) {
-                true => LeadershipPreference::Reluctant { factor: 1 },
-                false => configured,
+            let preference = if client.acts.is_multiple_of(2) {
+                LeadershipPreference::Reluctant { factor: 1 }
+            } else {
+                configured
             };
             submit(node, Input::SetPreference(preference), harness, ctx);
         }
@@ -242,9 +243,10 @@ impl RaftClients {
             let is_removal = client.acts.is_multiple_of(2);
             let wanted = client.acts / 2;
             let wanted = NodeIndex(wanted % nodes);
-            let input = match is_removal {
-                true => Input::Remove(peer(wanted)),
-                false => Input::TransferLeadership((client.acts % 4 == 1).then(|| peer(wanted))),
+            let input = if is_removal {
+                Input::Remove(peer(wanted))
+            } else {
+                Input::TransferLeadership((client.acts % 4 == 1).then(|| peer(wanted)))
             };
             submit(node, input, harness, ctx);
         }
@@ -403,14 +405,13 @@ impl RaftClients {
         };
     }
 
-    /// Records the result of a read, which is `value` as of `version`.
+    /// Records the result of a read, which `result` returns for its key.
     pub(super) fn read_ready(
         &mut self,
-        (node, id): (NodeIndex, ReadId),
-        version: Version,
-        value: impl Fn(u8) -> u64,
+        node: NodeIndex,
+        id: ReadId,
+        result: impl Fn(u8) -> ReadResult,
         leads: bool,
-        now: SimTime,
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
@@ -418,12 +419,7 @@ impl RaftClients {
         if read.was_leader && !leads {
             coverage.reach(rare::READ_AFTER_LEADING);
         }
-        read.result = Some(ReadResult {
-            generation: version.generation,
-            index: version.index,
-            value: value(read.key),
-            at: now,
-        });
+        read.result = Some(result(read.key));
         client.pending_reads -= 1;
     }
 

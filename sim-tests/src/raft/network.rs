@@ -236,9 +236,10 @@ impl BondedNetwork {
             let side = &mut self.pairs[slot].sides[side];
             if side.bond.is_some() && side.is_unreachable != is_unreachable && ctx.is_up(node) {
                 side.is_unreachable = is_unreachable;
-                let input = match is_unreachable {
-                    true => Input::Unreachable(peer(other)),
-                    false => Input::Reachable(peer(other)),
+                let input = if is_unreachable {
+                    Input::Unreachable(peer(other))
+                } else {
+                    Input::Reachable(peer(other))
                 };
                 ctx.deliver(node, input);
             }

@@ -139,9 +139,10 @@ impl RaftPlan {
             faults_from,
             starts,
             leaves,
-            final_network: match chance(rng, 400_000) {
-                true => FinalNetwork::FaultyMinority,
-                false => FinalNetwork::Sparse,
+            final_network: if chance(rng, 400_000) {
+                FinalNetwork::FaultyMinority
+            } else {
+                FinalNetwork::Sparse
             },
         }
     }
@@ -281,7 +282,7 @@ impl RaftPlan {
             // Initial clock faults apply from the start.
             let is_clock = matches!(event.fault, Fault::Drift(..) | Fault::Jump(..));
             if !(is_clock && event.at == SimTime::ZERO) {
-                event.at += calm;
+                event.at = event.at + calm;
             }
         }
         schedule
@@ -361,9 +362,12 @@ pub(super) fn generate_config(rng: &mut impl Rng, voters: u32) -> Config {
 
 /// Lowers about half of the limits of replication to a few entries of about 100 bytes each.
 fn generate_limits(rng: &mut impl Rng) -> ReplicationLimits {
-    let mut vary = |default: usize, lowest: usize| match chance(rng, 500_000) {
-        true => lowest << below(rng, 4),
-        false => default,
+    let mut vary = |default: usize, lowest: usize| {
+        if chance(rng, 500_000) {
+            lowest << below(rng, 4)
+        } else {
+            default
+        }
     };
     let default = ReplicationLimits::DEFAULT;
     ReplicationLimits {

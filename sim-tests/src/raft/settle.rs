@@ -451,9 +451,15 @@ fn is_proved(sim: &RaftSim, survivor: &LiveGeneration, broken: &BTreeSet<NodeInd
     // Such a node may have rejoined the generation, or may be in an unrelated one.
     let has_forgotten = |node: &NodeIndex| {
         let seen = &environment.node(*node).seen;
-        let remembers = |of| match of == survivor.generation {
-            true => seen.last.index > Index::ZERO,
-            false => (environment.harness.ledger).descends(&survivor.generation, &of),
+        let remembers = |of| {
+            if of == survivor.generation {
+                seen.last.index > Index::ZERO
+            } else {
+                environment
+                    .harness
+                    .ledger
+                    .descends(&survivor.generation, &of)
+            }
         };
         live.contains(node) && !seen.generation.is_some_and(remembers)
     };

@@ -10,6 +10,7 @@ use smalti_consensus::{
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
+use super::clients::ReadResult;
 use super::cluster::RaftCluster;
 use super::driven::MemberDriver;
 use super::evidence::Evidence;
@@ -89,11 +90,15 @@ impl RaftCluster {
         for (read, version) in self.harness.finish_check(machine) {
             let state = self.harness.node(&peer(node)).state(machine);
             let state = state.expect("a read needs the state");
-            let value = |key| state.downcast::<Registers>().value(key);
+            let result = |key| ReadResult {
+                generation: version.generation,
+                index: version.index,
+                value: state.downcast::<Registers>().value(key),
+                at: now,
+            };
             let leads = status.role == Role::Leader;
             let coverage = &mut self.coverage;
-            self.clients
-                .read_ready((node, read), version, value, leads, now, coverage);
+            self.clients.read_ready(node, read, result, leads, coverage);
         }
     }
 

@@ -554,9 +554,10 @@ impl Contract {
     }
 
     fn outage_max(&self) -> Duration {
-        match self.is_degraded() {
-            true => DEGRADED_OUTAGE_MAX,
-            false => OUTAGE_MAX,
+        if self.is_degraded() {
+            DEGRADED_OUTAGE_MAX
+        } else {
+            OUTAGE_MAX
         }
     }
 
@@ -871,9 +872,10 @@ mod tests {
             [(3, true, true), (3, false, false), (4, true, false)]
         {
             let mut servers = Servers::new(count, true);
-            match is_exchange {
-                true => servers.contract.require_exchange("call"),
-                false => servers.contract.require_progress("map"),
+            if is_exchange {
+                servers.contract.require_exchange("call");
+            } else {
+                servers.contract.require_progress("map");
             }
             servers.crash(1);
             servers.wait(1).unwrap();

@@ -177,7 +177,9 @@ impl DynamicGroups {
     fn awaits_first_group(&self, host: NodeIndex) -> bool {
         let is_forming = |it: &Option<_>| matches!(it, Some(Unavailable::Forming(_)));
         let reports = self.reports.borrow();
-        (reports.get(&host)).is_some_and(|it| it.len() == 1 && it.values().all(is_forming))
+        reports
+            .get(&host)
+            .is_some_and(|it| it.len() == 1 && it.values().all(is_forming))
     }
 
     /// Advances the stages, and excuses the outages of the groups that no server needs.

@@ -173,11 +173,12 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
     let shared = run.clone();
     let main = move |network, replica| main(shared.clone(), network, replica);
     let setup = run.setup.clone();
-    let bootstrap = match setup.lists_servers {
-        true => [0, 1, setup.replicas - 1]
+    let bootstrap = if setup.lists_servers {
+        [0, 1, setup.replicas - 1]
             .map(|it| format!("{SERVERS}-{it}"))
-            .into(),
-        false => vec![SERVERS.to_owned()],
+            .into()
+    } else {
+        vec![SERVERS.to_owned()]
     };
     let mut deployment = Deployment::new(name, main)
         .replicas(replicas)
@@ -208,9 +209,10 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
     if run.setup.shares_dns_cache {
         deployment = deployment.with_shared_dns_cache();
     }
-    match run.setup.has_disks {
-        true => deployment.with_disks(),
-        false => deployment,
+    if run.setup.has_disks {
+        deployment.with_disks()
+    } else {
+        deployment
     }
 }
 

@@ -238,9 +238,10 @@ impl Workload for DeploymentOperations {
         let deadline = control.elapsed() + if is_slow { 240 } else { 60 } * SECOND;
         let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;
-        match run.contract().is_settled() {
-            true => Ok(()),
-            false => Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into()),
+        if run.contract().is_settled() {
+            Ok(())
+        } else {
+            Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into())
         }
     }
 }

@@ -317,9 +317,10 @@ impl SystemRun {
 
     /// Returns the names of the servers, and that of the reader if it runs clients.
     pub(super) fn writers(&self, control: &Control) -> Vec<String> {
-        match self.setup.has_clients {
-            true => self.replicas(control),
-            false => control.deployment(SERVERS).replicas(),
+        if self.setup.has_clients {
+            self.replicas(control)
+        } else {
+            control.deployment(SERVERS).replicas()
         }
     }
 
@@ -344,9 +345,10 @@ impl SystemRun {
 /// SIGTERM only ends the workload.
 pub(super) async fn serve(replica: &Replica, process: impl Future<Output = Failure>) -> AppResult {
     let Err(error) = process.await;
-    match is_terminated(replica) {
-        true => Ok(()),
-        false => Err(error),
+    if is_terminated(replica) {
+        Ok(())
+    } else {
+        Err(error)
     }
 }
 

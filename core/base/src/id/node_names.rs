@@ -92,9 +92,10 @@ impl NameTable {
     /// two nodes never have the same label.
     fn label(&self, peer: &PeerId) -> Option<String> {
         let name = self.names.get(peer)?;
-        Some(match self.is_holder(peer, name) {
-            true => name.to_string(),
-            false => format!("{name}#{}", hex::encode(&peer.as_bytes()[..5])),
+        Some(if self.is_holder(peer, name) {
+            name.to_string()
+        } else {
+            format!("{name}#{}", hex::encode(&peer.as_bytes()[..5]))
         })
     }
 }

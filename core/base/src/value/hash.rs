@@ -27,6 +27,8 @@ pub fn of_bytes(bytes: &[u8]) -> u64 {
         let product = u128::from(state ^ u64::from_le_bytes(*word)) * u128::from(GOLDEN_RATIO);
         state = product as u64 ^ (product >> 64) as u64;
     }
-    let last = (rest.iter()).fold(0, |word, byte| word << 8 | u64::from(*byte));
+    let last = rest
+        .iter()
+        .fold(0, |word, byte| word << 8 | u64::from(*byte));
     combine(state, last)
 }

@@ -439,7 +439,7 @@ impl ContentsKind for Map {
 
     fn restore_item(&mut self, item: Self::Item) -> Result<(), ElementDecodeError> {
         let (key, value, deadline) = item;
-        if (self.entries.get_max()).is_some_and(|(last, _)| *last >= key) {
+        if self.entries.get_max().is_some_and(|(last, _)| *last >= key) {
             return Err(ElementDecodeError::Malformed(
                 "the keys do not ascend in the order of the local type",
             ));

@@ -133,9 +133,10 @@ impl Client {
 
     /// Requests a key. `len` is the encoded size of the request.
     pub fn acquire(&mut self, request: LeaseRequest, len: usize) {
-        match self.is_closed {
-            true => self.events.push_back(Event::Failed(request.id)),
-            false => drop(self.unsent.insert(request.id, (request, len))),
+        if self.is_closed {
+            self.events.push_back(Event::Failed(request.id));
+        } else {
+            drop(self.unsent.insert(request.id, (request, len)));
         }
     }
 
@@ -293,9 +294,10 @@ impl Client {
     fn has_lapsed(&self, now: Moment) -> bool {
         // Safety: the monotonic clock stops while the machine is suspended, and the wall clock can
         // be set back, so both clocks count.
-        match mutant!(self, SuspendIgnored) {
-            true => now.monotonic >= self.session.deadline.monotonic,
-            false => now.has_reached(self.session.deadline),
+        if mutant!(self, SuspendIgnored) {
+            now.monotonic >= self.session.deadline.monotonic
+        } else {
+            now.has_reached(self.session.deadline)
         }
     }
 

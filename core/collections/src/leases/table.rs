@@ -180,9 +180,10 @@ impl LeaseTable {
     /// therefore grant a held key a second time. The restore also never lowers `last_token`,
     /// because fencing requires tokens to increase.
     pub(crate) fn restore_backup(&mut self, backup: &Self) {
-        self.last_token = match mutant!(self, RestoreLowersToken) {
-            true => backup.last_token,
-            false => backup.last_token.max(self.last_token),
+        self.last_token = if mutant!(self, RestoreLowersToken) {
+            backup.last_token
+        } else {
+            backup.last_token.max(self.last_token)
         };
     }
 
@@ -241,9 +242,10 @@ impl LeaseTable {
             .max(header.min_token.clamp(1, MIN_TOKEN_MAX) - 1);
         let mut denied = Vec::new();
         for request in requests {
-            match request.may_wait || !self.queues.contains_key(&request.key) {
-                true => self.enqueue(id, request, changes),
-                false => denied.push(request.id),
+            if request.may_wait || !self.queues.contains_key(&request.key) {
+                self.enqueue(id, request, changes);
+            } else {
+                denied.push(request.id);
             }
         }
         let is_open = !renewal.closes && !self.sessions.get(&id)?.claims.is_empty();
@@ -275,9 +277,10 @@ impl LeaseTable {
         self.undecodable += value.undecodable_count();
         owner.claims.insert(id, (key.clone(), token));
         let queue = Arc::make_mut(self.queues.entry(key.clone()).or_default());
-        let position = match mutant!(self, WaiterOvertakes) {
-            true => queue.len().min(1),
-            false => queue.len(),
+        let position = if mutant!(self, WaiterOvertakes) {
+            queue.len().min(1)
+        } else {
+            queue.len()
         };
         queue.insert(
             position,

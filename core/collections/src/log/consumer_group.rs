@@ -195,25 +195,29 @@ impl ConsumerGroup {
     pub(super) fn first_needed(&self, config: &Config) -> u64 {
         let mut held = self.held.iter();
         // Safety: the payload of a dead letter would be lost if it were removed before its copy.
-        let first = match mutant!(config, DeadLetterNotHeld) {
-            true => held.find(|offset| !self.uncopied.contains(offset)),
-            false => held.next(),
+        let first = if mutant!(config, DeadLetterNotHeld) {
+            held.find(|offset| !self.uncopied.contains(offset))
+        } else {
+            held.next()
         };
         first.map_or(self.next, |offset| self.next.min(*offset))
     }
 
     /// Returns the number of further messages that may become pending.
     pub(super) fn room(&self) -> u64 {
-        match self.dead_letters.len() < DEAD_LETTERS_MAX {
-            true => u64::from(self.max_pending).saturating_sub(self.pending()),
-            false => 0,
+        if self.dead_letters.len() < DEAD_LETTERS_MAX {
+            u64::from(self.max_pending).saturating_sub(self.pending())
+        } else {
+            0
         }
     }
 
     /// Returns whether a suspect message is in flight in `session`.
     pub(super) fn has_suspect_in(&self, session: SessionId) -> bool {
         let suspects = (session, true, 0)..=(session, true, u64::MAX);
-        (self.in_flight.iter()).any(|it| it.range(suspects.clone()).next().is_some())
+        self.in_flight
+            .iter()
+            .any(|it| it.range(suspects.clone()).next().is_some())
     }
 
     fn has_messages(&self, queue: Queue) -> bool {
@@ -252,9 +256,12 @@ impl ConsumerGroup {
         session: Option<SessionId>,
         unkeyed: u64,
     ) -> u64 {
-        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| match it.is_suspect {
-            true => 1,
-            false => offsets.len() as u64,
+        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| {
+            if it.is_suspect {
+                1
+            } else {
+                offsets.len() as u64
+            }
         };
         let new = unkeyed.min(self.room()) * u64::from(queue == Queue::Messages);
         // A waiting node becomes active by claiming. That matters only while a message can fail,
@@ -286,9 +293,10 @@ impl ConsumerGroup {
     ) -> bool {
         let is_active = (is_waiting && self.has_messages(queue))
             || self.owned_by(session, queue).next().is_some();
-        match is_active {
-            true => self.active[queue as usize].insert(session, node),
-            false => self.active[queue as usize].remove(&session),
+        if is_active {
+            self.active[queue as usize].insert(session, node)
+        } else {
+            self.active[queue as usize].remove(&session)
         };
         is_active
     }
@@ -304,7 +312,10 @@ impl ConsumerGroup {
         }
         match message.deadline {
             Some(deadline) => self.deadlines.insert((deadline, offset)),
-            None => (self.ready[queue].entry(placement.clone()).or_default()).insert(offset),
+            None => self.ready[queue]
+                .entry(placement.clone())
+                .or_default()
+                .insert(offset),
         };
         self.messages.insert(offset, message);
     }
@@ -560,9 +571,10 @@ impl ConsumerGroup {
                 reason: to_reason(reason),
             };
             self.dead_letters.insert(offset, failure);
-            match self.copies.contains_key(&offset) {
-                true => self.held.remove(&offset),
-                false => self.uncopied.insert(offset),
+            if self.copies.contains_key(&offset) {
+                self.held.remove(&offset)
+            } else {
+                self.uncopied.insert(offset)
             };
             self.free_key(message.key.clone());
         }
@@ -628,7 +640,9 @@ impl ConsumerGroup {
     pub(super) fn arm(&mut self, context: ApplyContext) {
         // If the armed time is in the past, an operator has skipped the entry that fired the timer.
         if let Some(&(deadline, _)) = self.deadlines.first()
-            && (self.armed).is_none_or(|armed| deadline < armed || armed <= context.elapsed)
+            && self
+                .armed
+                .is_none_or(|armed| deadline < armed || armed <= context.elapsed)
         {
             self.armed = Some(deadline);
             let set = context.set_timer(self.timer, deadline.saturating_sub(context.elapsed));

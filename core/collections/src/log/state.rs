@@ -235,7 +235,9 @@ impl LogState {
                 self.groups.remove(&name);
             }
             (LogControl::Acknowledge(deliveries), Some(group)) => {
-                (deliveries.into_iter()).for_each(|it| group.acknowledge(config, it));
+                deliveries
+                    .into_iter()
+                    .for_each(|it| group.acknowledge(config, it));
             }
             (LogControl::DiscardWaiting(key), Some(group)) => {
                 if !group.keys.is_blocked(&key) {
@@ -364,9 +366,12 @@ impl LogState {
         }
         let known = self.sessions.get_mut(&session)?;
         let node = known.renew(renewal).then_some(known.owner)?;
-        let returned = |is_counted| match is_counted {
-            true => DeliveryEnd::Failed("", Some(Duration::ZERO)),
-            false => DeliveryEnd::Returned,
+        let returned = |is_counted| {
+            if is_counted {
+                DeliveryEnd::Failed("", Some(Duration::ZERO))
+            } else {
+                DeliveryEnd::Returned
+            }
         };
         // If unreceived deliveries counted as attempts, rollouts would turn healthy messages into
         // dead letters.
@@ -561,7 +566,9 @@ impl LogState {
     /// Returns the copy of the message at `offset`, if it is or was a dead letter.
     #[must_use]
     pub fn copy(&self, offset: u64) -> Option<StoredMessage> {
-        (self.groups.values()).find_map(|group| group.copies.get(&offset).cloned())
+        self.groups
+            .values()
+            .find_map(|group| group.copies.get(&offset).cloned())
     }
 
     fn copies_len(&self) -> usize {

@@ -102,7 +102,8 @@ impl TestLog {
 
     /// Applies the next command of `node`, and returns its reply.
     fn apply_next(&mut self, node: usize) -> Option<WorkerReply> {
-        let (now, end) = (self.moment(), self.events.len() as u64);
+        let now = self.moment();
+        let end = self.events.len() as u64;
         for ((group, queue), batch) in self.nodes[node].watched() {
             let claimant = self.nodes[node].claimant();
             let available = |log: &Self| log.state.available(&group, queue, claimant, end);
@@ -188,7 +189,8 @@ impl TestLog {
     }
 
     fn crash(&mut self, node: usize) {
-        let (config, peer) = (self.config.clone(), PeerId::from_bytes([9; 32]));
+        let config = self.config.clone();
+        let peer = PeerId::from_bytes([9; 32]);
         self.nodes[node] = WorkerClient::new(config, peer, self.now.as_nanos() + (7 << 40));
     }
 
@@ -231,7 +233,8 @@ impl TestLog {
 }
 
 fn a_cancelled_request_returns_its_messages(mut log: TestLog) {
-    let (cancelled, other) = (log.join(0), log.join(1));
+    let cancelled = log.join(0);
+    let other = log.join(1);
     log.append("..");
     log.nodes[0].request(cancelled.1, 2);
     log.settle();
@@ -249,7 +252,8 @@ fn a_cancelled_request_returns_its_messages(mut log: TestLog) {
 #[test]
 fn the_messages_of_an_unanswered_command_return_without_an_attempt() {
     let mut log = TestLog::new(None);
-    let (unlucky, other) = (log.join(0), log.join(1));
+    let unlucky = log.join(0);
+    let other = log.join(1);
     log.append(".");
     log.nodes[0].request(unlucky.1, 1);
     log.apply_next(0).unwrap();
@@ -261,7 +265,9 @@ fn the_messages_of_an_unanswered_command_return_without_an_attempt() {
 }
 
 fn a_shutdown_counts_no_attempt(mut log: TestLog) {
-    let (dropped, held, other) = (log.join(0), log.join(0), log.join(1));
+    let dropped = log.join(0);
+    let held = log.join(0);
+    let other = log.join(1);
     log.append("..");
     log.recv(dropped, 1);
     log.recv(held, 1);
@@ -282,7 +288,8 @@ fn a_shutdown_counts_no_attempt(mut log: TestLog) {
 #[test]
 fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
     let mut log = TestLog::new(None);
-    let (dropped, other) = (log.join(0), log.join(1));
+    let dropped = log.join(0);
+    let other = log.join(1);
     log.append(".");
     log.recv(dropped, 1);
     log.nodes[0].remove(log.now, dropped.1);
@@ -322,7 +329,8 @@ fn only_the_message_that_crashes_workers_dies(mut log: TestLog) {
 #[test]
 fn a_session_outlives_its_ttl_while_its_node_runs() {
     let mut log = TestLog::new(None);
-    let (worker, other) = (log.join(0), log.join(1));
+    let worker = log.join(0);
+    let other = log.join(1);
     log.append(".");
     let delivery = log.recv(worker, 1)[0];
     log.run(29 * SECOND);
@@ -360,7 +368,8 @@ fn a_message_avoids_the_node_at_which_it_has_failed(mut log: TestLog) {
         ..ConsumerSettings::default()
     });
     log.set_max_deliveries(2);
-    let (sick, healthy) = (log.join(0), log.join(1));
+    let sick = log.join(0);
+    let healthy = log.join(1);
     log.nodes[1].request(healthy.1, 1);
     log.append("..");
     for delivery in log.recv(sick, 2) {
@@ -412,7 +421,8 @@ fn one_sick_node_causes_no_dead_letter_with_any_number_of_attempts() {
 }
 
 fn only_late_failures_make_a_message_avoid_its_node(mut log: TestLog) {
-    let (worker, busy) = (log.join(0), log.join(1));
+    let worker = log.join(0);
+    let busy = log.join(1);
     log.append("..");
     log.recv(busy, 1);
     let mut attempts = 0;
@@ -437,7 +447,8 @@ fn a_message_returns_to_its_node_if_no_other_node_can_take_it() {
     ];
     for stop in stops {
         let mut log = TestLog::new(None);
-        let (worker, other) = (log.join(0), log.join(1));
+        let worker = log.join(0);
+        let other = log.join(1);
         log.set_max_deliveries(4);
         log.append(".");
         log.fail_all(worker);
@@ -489,7 +500,8 @@ fn only_late_losses_make_the_redelivery_serial(mut log: TestLog) {
 #[test]
 fn a_restarted_node_receives_the_messages_of_its_crash() {
     let mut log = TestLog::new(None);
-    let (worker, busy) = (log.join(0), log.join(1));
+    let worker = log.join(0);
+    let busy = log.join(1);
     log.set_max_deliveries(4);
     log.append("....");
     log.recv(busy, 1);
@@ -502,7 +514,8 @@ fn a_restarted_node_receives_the_messages_of_its_crash() {
 }
 
 fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
-    let (hanging, other) = (log.join(0), log.join(1));
+    let hanging = log.join(0);
+    let other = log.join(1);
     log.append(".");
     log.nodes[0].request(hanging.1, 1);
     log.run(40 * SECOND);
@@ -515,7 +528,8 @@ fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
 
 /// No node reaches a quorum for 11 s, so the session survives although its node cannot know that.
 fn a_lapsed_delivery_returns_once_it_is_dropped(mut log: TestLog) {
-    let (worker, other) = (log.join(0), log.join(1));
+    let worker = log.join(0);
+    let other = log.join(1);
     log.append(".");
     let mut held = HeldDelivery::new(worker.1, log.recv(worker, 1)[0]);
     log.now += 11 * SECOND;
@@ -547,7 +561,8 @@ fn a_paused_worker_receives_nothing(mut log: TestLog) {
 #[test]
 fn a_lowered_timeout_does_not_shorten_an_extended_delivery() {
     let mut log = TestLog::new(None);
-    let (worker, other) = (log.join(0), log.join(1));
+    let worker = log.join(0);
+    let other = log.join(1);
     log.append(".");
     let granted = log.recv(worker, 1)[0];
     let mut held = HeldDelivery::new(worker.1, granted);
@@ -632,7 +647,9 @@ fn a_retry_blocks_only_its_own_key(mut log: TestLog) {
 }
 
 fn a_late_acknowledgement_does_not_free_the_key(mut log: TestLog) {
-    let (slow, second, third) = (log.join(0), log.join(1), log.join(2));
+    let slow = log.join(0);
+    let second = log.join(1);
+    let third = log.join(2);
     log.append("aa");
     let late = log.recv(slow, 1)[0];
     log.run(31 * SECOND);

@@ -236,7 +236,7 @@ impl<E: Clone> WorkerClient<E> {
         {
             consumer.granted.remove(index);
             let group = consumer.group.clone();
-            (self.releases).push(Release::Unreadable(
+            self.releases.push(Release::Unreadable(
                 group,
                 granted.claimed,
                 to_reason(reason),
@@ -453,9 +453,10 @@ impl<E: Clone> WorkerClient<E> {
             }
         };
         self.opens = None;
-        match reply.is_open {
-            true => self.session.renewed(sent),
-            false => self.session.end(),
+        if reply.is_open {
+            self.session.renewed(sent);
+        } else {
+            self.session.end();
         }
         let Renewal {
             session, sequence, ..
@@ -511,7 +512,8 @@ impl<E: Clone> WorkerClient<E> {
             && !mutant!(self.config, CancelledDeliveryKept)
         {
             let deliveries = consumer.granted.drain(..).map(|it| it.claimed).collect();
-            (self.releases).push(Release::Unreceived(consumer.group.clone(), deliveries));
+            self.releases
+                .push(Release::Unreceived(consumer.group.clone(), deliveries));
         }
     }
 

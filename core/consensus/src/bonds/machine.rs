@@ -183,9 +183,10 @@ impl Bonds {
     }
 
     fn set_leaf(&mut self, now: Instant, group: GroupId, is_leaf: bool) {
-        let has_changed = match is_leaf {
-            true => self.shared.leaf_in.insert(group),
-            false => self.shared.leaf_in.remove(&group),
+        let has_changed = if is_leaf {
+            self.shared.leaf_in.insert(group)
+        } else {
+            self.shared.leaf_in.remove(&group)
         };
         if has_changed {
             let peers: Vec<PeerId> = self.peers.keys().copied().collect();
@@ -433,9 +434,10 @@ impl Machine for Bonds {
                 if present.is_some_and(BondKeys::is_departed) {
                     self.leave(now, group);
                 }
-                let kind = match requires_ticket {
-                    true => Membership::ByTicket,
-                    false => Membership::Open,
+                let kind = if requires_ticket {
+                    Membership::ByTicket
+                } else {
+                    Membership::Open
                 };
                 self.enter(now, group, &key, &access, kind);
             }

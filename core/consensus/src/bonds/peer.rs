@@ -108,9 +108,10 @@ impl Interest {
     /// Returns whether the peer is admitted to the group, or `None` if its tickets have not been
     /// validated yet.
     pub(super) fn is_admitted(&self, group: &GroupId, shared: &BondsContext) -> Option<bool> {
-        match shared.requires_tickets(group) {
-            true => self.admitted.get(group).copied().flatten(),
-            false => Some(true),
+        if shared.requires_tickets(group) {
+            self.admitted.get(group).copied().flatten()
+        } else {
+            Some(true)
         }
     }
 

@@ -41,9 +41,10 @@ impl PingSync {
         }
         let window = config.heartbeat_interval / WINDOW_DIVISOR;
         self.scan_at = now + window;
-        Some(match now < self.may_shift_at {
-            true => now + window,
-            false => now + config.max_ping_advance(),
+        Some(if now < self.may_shift_at {
+            now + window
+        } else {
+            now + config.max_ping_advance()
         })
     }
 

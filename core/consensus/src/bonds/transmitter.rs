@@ -263,9 +263,10 @@ impl Transmitter {
         // The path may have become longer, but only an idle link measures it without its own queue.
         let queued = ping.in_flight + (self.receipts.total() - ping.received);
         let base = self.base_rtt.map_or(sample, |base| base.min(sample));
-        self.base_rtt = Some(match queued < ACK_BYTES {
-            true => (base + sample) / 2,
-            false => base,
+        self.base_rtt = Some(if queued < ACK_BYTES {
+            (base + sample) / 2
+        } else {
+            base
         });
     }
 

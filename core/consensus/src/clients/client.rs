@@ -245,8 +245,10 @@ impl ClientMachine {
         self.unreported = 0;
         self.watch_count = 0;
         self.unheard = 0;
-        let progress =
-            (self.progress.take()).filter(|_| !mutant!(self.config, WatchProgressIgnored));
+        let progress = self
+            .progress
+            .take()
+            .filter(|_| !mutant!(self.config, WatchProgressIgnored));
         for watch in self.watches.values_mut() {
             watch.parts.clear();
             if let Some((number, (count, version))) = watch.number.take().zip(progress)
@@ -277,9 +279,10 @@ impl ClientMachine {
     /// # Errors
     /// Fails if the client is read-only or has too many commands. The calls then have no outcome.
     pub fn execute(&mut self, first: CallId, commands: Commands) -> Result<(), Rejection> {
-        match self.may_write {
-            true => self.session.execute_many(first, commands),
-            false => Err(Rejection::ReadOnly),
+        if self.may_write {
+            self.session.execute_many(first, commands)
+        } else {
+            Err(Rejection::ReadOnly)
         }
     }
 
@@ -480,7 +483,8 @@ impl ClientMachine {
                 self.messages.push(read.request(*id));
             }
             for (id, watch) in &mut self.watches {
-                (self.messages).push(watch.request(*id, &mut self.watch_count));
+                self.messages
+                    .push(watch.request(*id, &mut self.watch_count));
                 let target = watch.target.map(|it| ClientMessage::Target(*id, it));
                 self.messages.extend(target);
             }
@@ -515,7 +519,9 @@ impl ClientMachine {
                 &mut self.unreported,
             )));
         }
-        messages.extend(outgoing.open.then_some(ClientMessage::Open(self.opening)));
+        if outgoing.open {
+            messages.push(ClientMessage::Open(self.opening));
+        }
         messages.extend(outgoing.batches.into_iter().map(ClientMessage::Submit));
         messages.extend(outgoing.probe.map(ClientMessage::Probe));
         std::mem::take(messages)

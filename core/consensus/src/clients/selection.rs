@@ -240,7 +240,10 @@ impl MemberSelection {
         let has_other = |peer: &PeerId| {
             candidates.iter().any(|it| it.peer != *peer) || mutant!(OnlyMemberAbandoned)
         };
-        let sent = (self.requests.iter()).filter(|(_, it)| it.state != RequestState::Delayed);
+        let sent = self
+            .requests
+            .iter()
+            .filter(|(_, it)| it.state != RequestState::Delayed);
         let used = sent.map(|(peer, _)| *peer).chain(self.gateway());
         for peer in Vec::from_iter(used.filter(|it| self.suspects.contains(it) && has_other(it))) {
             self.fail(now, peer, FollowEnd::Lost);
@@ -296,7 +299,9 @@ impl MemberSelection {
         let is_promising = |peer: &&PeerId| !self.suspects.contains(*peer);
         let mut promising = self.requests.keys().filter(is_promising).count();
         while promising < limit && self.requests.len() < REQUESTS_MAX {
-            let idle = (candidates.iter()).filter(|it| !self.requests.contains_key(&it.peer));
+            let idle = candidates
+                .iter()
+                .filter(|it| !self.requests.contains_key(&it.peer));
             let rank = |it: &&Candidate| {
                 let is_avoided = self.avoided.contains(&it.peer);
                 (self.failures(&it.peer), it.is_stale, is_avoided)
@@ -330,7 +335,10 @@ impl MemberSelection {
     }
 
     fn start_move(&mut self, now: Instant, target: PeerId) {
-        let is_moving = (self.requests.values()).any(|it| it.purpose == RequestPurpose::Move);
+        let is_moving = self
+            .requests
+            .values()
+            .any(|it| it.purpose == RequestPurpose::Move);
         if !is_moving && self.gateway().is_some_and(|gateway| gateway != target) {
             let retry_at = now + MOVE_INTERVAL;
             self.tried = Some(TriedMove { target, retry_at });
@@ -379,8 +387,9 @@ impl MemberSelection {
     fn cancel_searches(&mut self) {
         self.requests.retain(|peer, request| {
             let is_move = request.purpose == RequestPurpose::Move;
-            self.outputs
-                .extend((!is_move).then_some(SelectionOutput::Cancel(*peer)));
+            if !is_move {
+                self.outputs.push_back(SelectionOutput::Cancel(*peer));
+            }
             is_move
         });
     }
@@ -450,7 +459,10 @@ impl Machine for MemberSelection {
             }
             SelectionInput::Unheard => self.reconsider(|it| it.is_unheard = true),
             SelectionInput::Prefer(peer) => {
-                if (self.tried).is_none_or(|it| it.target != peer || now >= it.retry_at) {
+                if self
+                    .tried
+                    .is_none_or(|it| it.target != peer || now >= it.retry_at)
+                {
                     self.start_move(now, peer);
                 }
             }

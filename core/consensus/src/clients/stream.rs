@@ -121,9 +121,10 @@ impl ClientStream {
             } => {
                 self.reads.insert(*id, READ_OVERHEAD + query.len());
                 self.query_bytes += READ_OVERHEAD + query.len();
-                match is_strong {
-                    true => self.unconfirmed.push((*id, query.clone())),
-                    false => self.runnable.push_back((*id, query.clone())),
+                if *is_strong {
+                    self.unconfirmed.push((*id, query.clone()));
+                } else {
+                    self.runnable.push_back((*id, query.clone()));
                 }
             }
             ClientMessage::Watch { id, keys, .. } => {
@@ -177,7 +178,8 @@ impl ClientStream {
     /// Records that the replica has all writes that preceded the running confirmation.
     pub fn confirmed(&mut self) {
         let reads = self.confirming.take().into_iter().flatten();
-        (self.runnable).extend(reads.filter(|(id, _)| self.reads.contains_key(id)));
+        self.runnable
+            .extend(reads.filter(|(id, _)| self.reads.contains_key(id)));
     }
 
     /// Returns whether a further result can be sent now. The driver produces none otherwise, so
@@ -203,7 +205,8 @@ impl ClientStream {
     /// Reports that no watch without a queued answer has a change up to `version`.
     pub fn push_progress(&mut self, version: Version) {
         if !self.watches.is_empty() {
-            (self.results).push_back(GatewayMessage::Progress(self.watch_count, version));
+            self.results
+                .push_back(GatewayMessage::Progress(self.watch_count, version));
         }
     }
 

@@ -139,9 +139,12 @@ impl Names {
     /// start of its successor.
     fn before_pauses(&self, time: Instant) -> Instant {
         let newest_first = self.pauses.iter().rev();
-        newest_first.fold(time, |time, pause| match time <= pause.end + DELAY_MAX {
-            true => time.min(pause.start),
-            false => time,
+        newest_first.fold(time, |time, pause| {
+            if time <= pause.end + DELAY_MAX {
+                time.min(pause.start)
+            } else {
+                time
+            }
         })
     }
 

@@ -355,7 +355,9 @@ impl Creator {
             } => {
                 for (peer, view) in &self.views {
                     versions.remove(peer);
-                    accepted.extend(view.is_accepted.then_some(peer));
+                    if view.is_accepted {
+                        accepted.insert(*peer);
+                    }
                 }
                 let possible = accepted.iter().chain(versions.keys()).copied().collect();
                 let accepted = accepted.clone();

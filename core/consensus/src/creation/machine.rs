@@ -88,7 +88,10 @@ impl Bootstrap {
     /// this node serves as a registrar.
     #[must_use]
     pub fn durable_groups(&self) -> Option<(usize, Vec<(GroupId, String)>)> {
-        let groups = (self.registrar.durable_groups()).map(|(id, name)| (id, name.to_owned()));
+        let groups = self
+            .registrar
+            .durable_groups()
+            .map(|(id, name)| (id, name.to_owned()));
         (self.is_listed() && self.registrar.stage() == RegistrarStage::Serving).then(|| {
             (
                 self.peers.list().entries.iter().flatten().count(),
@@ -212,9 +215,10 @@ impl Bootstrap {
         sync.has_majority |= uptime >= FAILURE_TIMEOUT && list.has_quorum(&sync.received, true);
         // If all listed peers have lost their state, only the members know of their groups. The
         // cold wait gives them time to reconnect and register again.
-        let cold_wait = match is_by_name || self.registrar.is_listed_by_name {
-            true => self.config.cold_wait_by_name,
-            false => self.config.cold_wait,
+        let cold_wait = if is_by_name || self.registrar.is_listed_by_name {
+            self.config.cold_wait_by_name
+        } else {
+            self.config.cold_wait
         };
         let is_warm = sync.is_warm || uptime >= cold_wait || mutant!(self.config, ColdWaitSkipped);
         match (sync.is_complete, sync.has_majority) {

@@ -420,7 +420,10 @@ impl Peers {
         let is_unique = self.last_ids.values().filter(|it| *it == id).count() == 1;
         let is_seated = self.config.list.iter().any(|other| match other {
             ListEntry::Peer { id: peer, .. } => peer == id,
-            _ => (self.family(other).iter()).any(|at| self.peer_at(at) == Some(*id)),
+            _ => self
+                .family(other)
+                .iter()
+                .any(|at| self.peer_at(at) == Some(*id)),
         });
         (is_unique && !is_seated).then_some(*id)
     }

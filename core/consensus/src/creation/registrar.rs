@@ -122,7 +122,9 @@ impl Registrar {
     }
 
     pub(super) fn durable_groups(&self) -> impl Iterator<Item = (GroupId, &str)> {
-        (self.table.iter()).filter_map(|(group, entry)| Some((*group, entry.durable_name()?)))
+        self.table
+            .iter()
+            .filter_map(|(group, entry)| Some((*group, entry.durable_name()?)))
     }
 
     pub(super) fn has_remote_clients(&self) -> bool {
@@ -272,7 +274,9 @@ impl Registrar {
         // Only verified writers may register or attempt a creation. Otherwise, any node could block
         // a group's creation forever with one message.
         watch.is_writer = watch.is_writer
-            || (statement.credential).proves(group, peer, session.incarnation)
+            || statement
+                .credential
+                .proves(group, peer, session.incarnation)
             || mutant!(self.config, ClaimNotVerified);
         let claim = match statement.claim {
             Claim::Member(it) if it.replaces.len() >= GENERATIONS_MAX => Claim::None,
@@ -478,9 +482,10 @@ impl Registrar {
         if now >= self.sweep_at {
             let slots = self.table.values().flat_map(|entry| entry.slots.values());
             let mut silences = slots.filter_map(|slot| Some(slot.last_contact?.age(now)));
-            self.sweep_at = match silences.any(|silence| silence < LINK_TIMEOUT) {
-                true => now + HEARTBEAT_INTERVAL,
-                false => now + SWEEP_INTERVAL,
+            self.sweep_at = if silences.any(|silence| silence < LINK_TIMEOUT) {
+                now + HEARTBEAT_INTERVAL
+            } else {
+                now + SWEEP_INTERVAL
             };
             self.evict_deleted(|deleted| deleted.saturating_sub(DELETED_MAX));
             self.dirty.extend(self.table.keys());

@@ -128,9 +128,10 @@ fn the_last_id_of_a_name_stands_in_only_for_a_single_stale_address() {
         cluster.run(1.0);
         cluster.nodes[1].dns = dns;
         cluster.start(&[1]);
-        match creates {
-            true => create(&mut cluster, 1),
-            false => drop(assert_waits(&mut cluster, 1, 10.0)),
+        if creates {
+            create(&mut cluster, 1);
+        } else {
+            drop(assert_waits(&mut cluster, 1, 10.0));
         }
     }
 }

@@ -110,9 +110,10 @@ impl EventFollower {
     /// on this member, so the reader could lose or repeat events.
     fn verify(&self, before: EventDigest, next: u64) -> Result<(), FollowEnd> {
         let differs = self.digest.is_some_and(|digest| digest != before);
-        match differs && !mutant!(self, SourceDigestIgnored) {
-            true => Err(FollowEnd::Differs(next)),
-            false => Ok(()),
+        if differs && !mutant!(self, SourceDigestIgnored) {
+            Err(FollowEnd::Differs(next))
+        } else {
+            Ok(())
         }
     }
 

@@ -51,9 +51,10 @@ impl GroupMachine {
         {
             return Ok(());
         }
-        let kind = match wakes_leader(&input) {
-            true => InputKind::Waking,
-            false => InputKind::Quiet,
+        let kind = if wakes_leader(&input) {
+            InputKind::Waking
+        } else {
+            InputKind::Quiet
         };
         self.with_member(|member, node| member.raft_mut().record_input(&node.ctx, now, kind));
         let node = &mut self.node;
@@ -159,9 +160,10 @@ impl GroupMachine {
     fn execute_many(&mut self, now: Instant, first: CallId, commands: Commands) {
         let node = &mut self.node;
         let count = commands.count();
-        let queued = match node.quota.rejects(&node.ctx, self.stage.raft(), &commands) {
-            true => Err(Rejection::DiskFull),
-            false => node.calls.client_mut().execute_many(first, commands),
+        let queued = if node.quota.rejects(&node.ctx, self.stage.raft(), &commands) {
+            Err(Rejection::DiskFull)
+        } else {
+            node.calls.client_mut().execute_many(first, commands)
         };
         self.on_queued(now, first, count, queued);
     }
@@ -190,9 +192,10 @@ impl GroupMachine {
             // A quiescent leader wakes only once the commands have arrived, and sending large ones
             // can take longer than the election timeout. Send a hello first to wake it in time.
             let is_bulk = node.calls.client().pending_bytes() >= BULK_BYTES;
-            match member.raft().follows_quiescent_leader() && is_bulk {
-                true => member.probe_quiescent_leader(now, node),
-                false => member.expect_leader_response(now, &mut node.ctx),
+            if member.raft().follows_quiescent_leader() && is_bulk {
+                member.probe_quiescent_leader(now, node);
+            } else {
+                member.expect_leader_response(now, &mut node.ctx);
             }
         });
     }
@@ -381,7 +384,7 @@ impl GroupMachine {
         let node = &mut self.node;
         let id = from.peer;
         let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
-        let is_compatible = (node.handshakes).check_compatibility(
+        let is_compatible = node.handshakes.check_compatibility(
             &mut node.ctx,
             id,
             envelope.generation,

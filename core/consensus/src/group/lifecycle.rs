@@ -36,9 +36,10 @@ pub(super) struct Lifecycle {
 
 impl Lifecycle {
     pub(super) const fn new(checks_readiness: bool) -> Self {
-        let (wait, demotions) = match checks_readiness {
-            true => (VoteWait::Starting, Some(0)),
-            false => (VoteWait::Over, None),
+        let (wait, demotions) = if checks_readiness {
+            (VoteWait::Starting, Some(0))
+        } else {
+            (VoteWait::Over, None)
         };
         Self {
             wait,
@@ -146,9 +147,10 @@ impl Lifecycle {
         }
         let is_due = now >= self.stop_by?;
         let may_stop = || stage.member().is_none_or(|it| may_shut_down(&node.ctx, it));
-        match is_durable {
-            true => (is_due || may_stop()).then_some(Ending::Halted),
-            false => is_due.then_some(Ending::Left),
+        if is_durable {
+            (is_due || may_stop()).then_some(Ending::Halted)
+        } else {
+            is_due.then_some(Ending::Left)
         }
     }
 }

@@ -112,7 +112,9 @@ impl GroupMachine {
             recovered.as_ref(),
             rng,
         );
-        let raft = (ctx.generation().and(recovered.as_ref()))
+        let raft = ctx
+            .generation()
+            .and(recovered.as_ref())
             .map(|recovered| Raft::new(&mut ctx, now, Log::recovered(recovered)));
         ctx.begin_run();
         if let Some(damage) = recovered.as_mut().and_then(|it| it.damage.take()) {

@@ -77,9 +77,10 @@ impl GroupMachine {
         // A random nonce makes each generation unique, even if one node creates the group
         // repeatedly. Otherwise, the node could mistake delayed messages of an earlier generation
         // for messages of the new one.
-        let nonce = match mutant!(ctx.config, GenerationWithoutFreshBytes) {
-            true => [0; 32],
-            false => ctx.nonce(),
+        let nonce = if mutant!(ctx.config, GenerationWithoutFreshBytes) {
+            [0; 32]
+        } else {
+            ctx.nonce()
         };
         let genesis = Genesis {
             group: self.node.group,
@@ -91,9 +92,10 @@ impl GroupMachine {
             rules: first_rules(ctx),
             retention: self.node.options.retention,
         };
-        let confirmation = match creation.is_restore {
-            true => GenerationConfirmation::Restoring,
-            false => GenerationConfirmation::Awaited,
+        let confirmation = if creation.is_restore {
+            GenerationConfirmation::Restoring
+        } else {
+            GenerationConfirmation::Awaited
         };
         ctx.end_suspension();
         self.enter(now, genesis.generation());
@@ -243,9 +245,10 @@ impl GroupMachine {
         if hard_state.generation.is_some() || hard_state.is_suspended {
             return false;
         }
-        match hard_state.deletions.is_empty() {
-            true => self.depart(),
-            false => self.erase(),
+        if hard_state.deletions.is_empty() {
+            self.depart();
+        } else {
+            self.erase();
         }
         true
     }

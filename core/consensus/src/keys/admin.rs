@@ -59,7 +59,10 @@ impl OperatorProof {
         let macs = keys.candidates.iter().map(|key| mac(key, &message).into());
         Self {
             macs: macs.collect(),
-            signature: (keys.write_key.as_ref()).map(|key| key.signer().sign(&message)),
+            signature: keys
+                .write_key
+                .as_ref()
+                .map(|key| key.signer().sign(&message)),
         }
     }
 
@@ -111,7 +114,11 @@ impl MemberProof {
         // Any peer can create a group with the same name, so check that this group uses the
         // operator's keys.
         let verifier = self.public.verifier();
-        if (keys.write_key.as_ref()).is_some_and(|key| key.verifier() != verifier) {
+        if keys
+            .write_key
+            .as_ref()
+            .is_some_and(|key| key.verifier() != verifier)
+        {
             return false;
         }
         let is_group_key = |key: &&GroupKey| {

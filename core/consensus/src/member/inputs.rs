@@ -588,6 +588,7 @@ impl GroupMember {
             first_retained,
         };
         let is_left_behind = is_left_behind(&node.ctx, &self.raft);
-        (self.downloads).fill(now, &node.ctx.config, &gap, &sources, log, is_left_behind);
+        self.downloads
+            .fill(now, &node.ctx.config, &gap, &sources, log, is_left_behind);
     }
 }

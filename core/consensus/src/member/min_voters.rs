@@ -50,9 +50,10 @@ impl VoterWait {
         // The wait starts only once this member's configuration is likely to be the group's.
         let is_current = raft.leader().is_some() && raft.has_committed_in_term() && !is_catching_up;
         let until = self.until.get_or_insert(Instant::FAR_FUTURE);
-        *until = match is_current {
-            true => (*until).min(now + VOTER_WAIT_TIMEOUTS * config.election_timeout),
-            false => Instant::FAR_FUTURE,
+        *until = if is_current {
+            (*until).min(now + VOTER_WAIT_TIMEOUTS * config.election_timeout)
+        } else {
+            Instant::FAR_FUTURE
         };
         if self.has_expired(now) {
             client.withdraw();

@@ -375,9 +375,10 @@ impl GroupMember {
 
     /// Returns whether the generation was deleted, according to its log or to the node's record.
     pub(crate) fn check_deletion(&mut self, ctx: &Context) -> bool {
-        let commit = match mutant!(ctx.config, DeletedBeforeCommit) {
-            true => self.raft.last().index,
-            false => self.raft.commit(),
+        let commit = if mutant!(ctx.config, DeletedBeforeCommit) {
+            self.raft.last().index
+        } else {
+            self.raft.commit()
         };
         let checked = std::mem::replace(&mut self.undeleted, commit);
         let deletions = &ctx.hard_state().deletions;

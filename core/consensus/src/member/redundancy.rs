@@ -27,7 +27,12 @@ fn is_missing(ctx: &Context, member: &Member) -> bool {
 impl FailedVoters {
     pub(super) fn update(&mut self, ctx: &Context, raft: &Raft) {
         let configuration = raft.configuration();
-        if (configuration.change.demoted.iter()).any(|voter| is_missing(ctx, voter)) {
+        if configuration
+            .change
+            .demoted
+            .iter()
+            .any(|voter| is_missing(ctx, voter))
+        {
             self.voters_before = self.voters_before.max(configuration.old_voters().count());
         } else if !self.lacks_replicas(ctx, raft) {
             self.voters_before = 0;

@@ -345,10 +345,10 @@ impl Replacement {
             // A forced recovery needs no confirmation, because the operator has asserted (directly
             // or through `recover_after`) that the other members have failed.
             let is_automatic = start.ancestor.promise_digest.is_some();
-            let confirmation = match is_automatic && !mutant!(node.ctx.config, RecoveryUnconfirmed)
-            {
-                true => GenerationConfirmation::AwaitedForRecovery,
-                false => GenerationConfirmation::Awaited,
+            let confirmation = if is_automatic && !mutant!(node.ctx.config, RecoveryUnconfirmed) {
+                GenerationConfirmation::AwaitedForRecovery
+            } else {
+                GenerationConfirmation::Awaited
             };
             member.lead_as_creator(now, &mut node.ctx, confirmation);
         }

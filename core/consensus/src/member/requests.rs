@@ -223,13 +223,16 @@ impl GroupMember {
     /// Returns the leader, if this member would submit its own commands to it.
     fn leader_for_clients(&self, now: Instant, node: &LocalNode) -> Option<Member> {
         let state = self.replica().conflict_state();
-        let accepts = match self.raft.is_leader() {
-            true => self.accepts_commands(node),
-            false => state.is_confirmed() && state.is_open(),
+        let accepts = if self.raft.is_leader() {
+            self.accepts_commands(node)
+        } else {
+            state.is_confirmed() && state.is_open()
         };
         // The session table is unknown until the first entry is applied.
         let is_usable = self.replica().generation().is_some() && !self.voter_wait.is_waiting(now);
-        (self.raft.reachable_leader(&node.ctx)).filter(|_| accepts && is_usable)
+        self.raft
+            .reachable_leader(&node.ctx)
+            .filter(|_| accepts && is_usable)
     }
 
     /// Returns the status for the clients, unless this member cannot serve any.
@@ -305,9 +308,10 @@ impl GroupMember {
             return;
         }
         // The only read of a passive member is its readiness check, for which the log suffices.
-        let index = match node.ctx.is_passive {
-            true => self.raft.commit(),
-            false => self.replica().applied().index,
+        let index = if node.ctx.is_passive {
+            self.raft.commit()
+        } else {
+            self.replica().applied().index
         };
         while let Some(origin) = node.reads.poll_ready(index) {
             match origin {

@@ -41,18 +41,22 @@ impl RulesProposal {
         };
         // Wait until all entries of earlier leaders have been applied, so that the active rules are
         // up to date.
-        let proposed = match self.at.term == raft.term() {
-            true => self.at.index,
-            false => Index::ZERO,
+        let proposed = if self.at.term == raft.term() {
+            self.at.index
+        } else {
+            Index::ZERO
         };
         let is_applied =
             raft.log().term_at(applied.index) == Some(raft.term()) && applied.index >= proposed;
         if !raft.has_committed_in_term() || !is_applied {
             return;
         }
-        let supported_by = |member: Member| match member == ctx.me() {
-            true => Some(ctx.capabilities.supported_release),
-            false => ctx.peer(&member).map(|peer| peer.supported_release),
+        let supported_by = |member: Member| {
+            if member == ctx.me() {
+                Some(ctx.capabilities.supported_release)
+            } else {
+                ctx.peer(&member).map(|peer| peer.supported_release)
+            }
         };
         let voters = raft.configuration().voters.iter().copied();
         // Learners count too, because they would stop at an unsupported release.

@@ -92,9 +92,10 @@ impl TimeEstimate {
         ctx: &Context,
     ) -> Option<ClockReport> {
         // A passive member does not know whether its application counts the downtime.
-        let own = match ctx.is_passive && self.has_restarted {
-            true => u64::MAX,
-            false => self.downtime(now, wall),
+        let own = if ctx.is_passive && self.has_restarted {
+            u64::MAX
+        } else {
+            self.downtime(now, wall)
         };
         // Safety: an estimate from a running member already includes this member's downtime.
         let adopted = self

@@ -234,7 +234,8 @@ impl GroupMember {
             let room = self
                 .snapshots
                 .download_room(&node.ctx, &self.raft, &self.applier);
-            (self.active_downloads()).for_each(|download| download.set_room(now, room));
+            self.active_downloads()
+                .for_each(|download| download.set_room(now, room));
         }
         self.write_download(&mut node.ctx);
         self.downloads.send_requests(&mut node.ctx);
@@ -278,8 +279,9 @@ impl GroupMember {
     pub(super) fn refresh_sources(&self, node: &LocalNode) -> Vec<(Member, Index)> {
         let is_used = |member| node.ctx.peer(member).is_some_and(|it| !it.is_standby);
         let sources = self.sources(node);
-        let usable =
-            (sources.iter()).filter(|(member, _)| is_used(member) || self.snapshots.is_repairing());
+        let usable = sources
+            .iter()
+            .filter(|(member, _)| is_used(member) || self.snapshots.is_repairing());
         usable.copied().collect()
     }
 

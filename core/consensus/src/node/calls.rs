@@ -70,7 +70,9 @@ impl LocalCalls {
     /// and the call fails with `NotLeader`. In both cases, the caller learns whether the command
     /// took effect.
     pub(crate) fn fence(&mut self, ctx: &mut Context, raft: Option<&Raft>) {
-        let leadership = (raft.filter(|raft| raft.is_leader())).map(|it| (ctx.me(), it.term()));
+        let leadership = raft
+            .filter(|raft| raft.is_leader())
+            .map(|it| (ctx.me(), it.term()));
         let has_changed = std::mem::replace(&mut self.leadership, leadership) != leadership;
         if !has_changed || mutant!(ctx.config, CommandRetriedInLaterTerm) {
             return;

@@ -34,9 +34,10 @@ pub(crate) struct LocalEvents {
 /// Stops a member whose application has emitted other events than in an earlier run. Otherwise,
 /// consumers could receive an event twice or not at all.
 fn events_differ(config: &Config, offset: u64) -> Result<(), StopReason> {
-    match mutant!(config, ReplayedEventsNotCompared) {
-        true => Ok(()),
-        false => Err(StopReason::EventsDiffer { offset }),
+    if mutant!(config, ReplayedEventsNotCompared) {
+        Ok(())
+    } else {
+        Err(StopReason::EventsDiffer { offset })
     }
 }
 

@@ -97,9 +97,10 @@ impl Handshake {
 
 impl Handshakes {
     pub(super) fn new(ctx: &Context) -> Self {
-        let ping = match mutant!(ctx.config, EarlierRunAcknowledged) {
-            true => 1,
-            false => (ctx.run().id >> 33 << 32) + 1,
+        let ping = if mutant!(ctx.config, EarlierRunAcknowledged) {
+            1
+        } else {
+            (ctx.run().id >> 33 << 32) + 1
         };
         Self {
             peers: BTreeMap::new(),

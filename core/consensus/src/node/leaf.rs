@@ -63,10 +63,7 @@ impl LeafConditions {
 
 impl Topology {
     pub(super) const fn new(is_reader: bool) -> Self {
-        match is_reader {
-            true => Self::Mesh,
-            false => Self::Writer,
-        }
+        if is_reader { Self::Mesh } else { Self::Writer }
     }
 
     pub(crate) const fn is_reader(&self) -> bool {

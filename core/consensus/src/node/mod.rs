@@ -86,9 +86,10 @@ impl LocalNode {
     ) -> Self {
         let checks_readiness = options.checks_readiness || ctx.hard_state().is_suspended;
         // A passive member stores any command, and is checked once it has its state machine.
-        let version = match options.is_passive {
-            true => Some(u32::MAX),
-            false => options.application_version,
+        let version = if options.is_passive {
+            Some(u32::MAX)
+        } else {
+            options.application_version
         };
         Self {
             group: identity.group,

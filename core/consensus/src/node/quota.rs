@@ -34,9 +34,10 @@ impl DiskQuota {
     /// Returns the commands that a leader appends. A placeholder replaces each rejected command,
     /// which lets the log decide the outcome even if another leader has the command.
     pub(crate) fn admit(&self, ctx: &Context, raft: &Raft, commands: Commands) -> Commands {
-        match self.rejects(ctx, Some(raft), &commands) {
-            true => commands.without_data(self.adds_data),
-            false => commands,
+        if self.rejects(ctx, Some(raft), &commands) {
+            commands.without_data(self.adds_data)
+        } else {
+            commands
         }
     }
 

@@ -168,9 +168,10 @@ impl PendingReads {
             return;
         }
         // Safety: a later read may have started after a write that this index does not cover.
-        let end = match mutant!(LaterReadConfirmed) {
-            true => self.next,
-            false => number + 1,
+        let end = if mutant!(LaterReadConfirmed) {
+            self.next
+        } else {
+            number + 1
         };
         for (number, read) in self.pending.range_mut(self.unconfirmed..end) {
             self.retries = 0;

@@ -28,9 +28,10 @@ pub(crate) enum GenerationSearch {
 
 impl GenerationSearch {
     pub(super) const fn new(is_needed: bool) -> Self {
-        match is_needed {
-            true => Self::AwaitingLeader,
-            false => Self::Complete,
+        if is_needed {
+            Self::AwaitingLeader
+        } else {
+            Self::Complete
         }
     }
 

@@ -295,9 +295,12 @@ impl Raft {
                 && self.is_willing(ctx, member)
                 && self.is_reachable(ctx, now, member)
                 && self.could_vote(progress);
-            is_willing.then(|| match self.is_on_probation(ctx, now, member) {
-                true => contender(member, Rank::OnProbation),
-                false => contender(member, Rank::Learner),
+            is_willing.then(|| {
+                if self.is_on_probation(ctx, now, member) {
+                    contender(member, Rank::OnProbation)
+                } else {
+                    contender(member, Rank::Learner)
+                }
             })
         });
         let mut all: Vec<Contender> = voters.chain(learners).collect();

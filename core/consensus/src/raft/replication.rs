@@ -357,9 +357,10 @@ impl Raft {
                 term: self.term,
                 // Do not echo the round of this stale append. The sender may lead the current term
                 // by now, and could mistake the old round for the confirmation of a read.
-                round: match mutant!(self.config, StaleRoundEchoed) {
-                    true => append.round,
-                    false => Append::NO_ROUND,
+                round: if mutant!(self.config, StaleRoundEchoed) {
+                    append.round
+                } else {
+                    Append::NO_ROUND
                 },
                 outcome: AppendOutcome::Conflict {
                     rejected: append.previous.index,
@@ -476,9 +477,10 @@ impl Raft {
         }
         // The logs are only known to match up to the end of this append. Later entries may come
         // from an older leader.
-        let matched = match mutant!(self.config, CommitBeyondAppend) {
-            true => self.last().index,
-            false => end,
+        let matched = if mutant!(self.config, CommitBeyondAppend) {
+            self.last().index
+        } else {
+            end
         };
         self.commit = self.commit.max(commit.min(matched));
         if mutant!(self.config, FetchedAcknowledged) {

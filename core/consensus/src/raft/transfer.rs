@@ -167,9 +167,10 @@ impl Raft {
             let progress = self.leader_state()?.progress.get(voter)?;
             // If only the logs were compared, two unhealthy voters could transfer the leadership to
             // each other forever while a healthy one never leads.
-            let preference = match mutant!(self.config, TransferIgnoresPreference) {
-                true => LeadershipPreference::Normal,
-                false => ctx.peer(voter)?.preference,
+            let preference = if mutant!(self.config, TransferIgnoresPreference) {
+                LeadershipPreference::Normal
+            } else {
+                ctx.peer(voter)?.preference
             };
             self.may_succeed(ctx, now, voter).then(|| Successor {
                 member: *voter,

@@ -509,7 +509,8 @@ impl Replica {
         if mutant!(self.config, RetentionIgnoresHold) {
             self.effects.set_hold(None);
         }
-        (self.sessions).expire_outputs(self.effects.time().elapsed, time.elapsed);
+        self.sessions
+            .expire_outputs(self.effects.time().elapsed, time.elapsed);
         let epoch = self.generation.map(|it| EventEpoch::new(it, at.term));
         self.effects
             .begin_entry(epoch.unwrap_or_default(), at.index, time);

@@ -620,11 +620,12 @@ impl SessionClient {
             let sequence = Sequence(first.0 + offset as u64);
             let together = self.applied_together(sequence, &outputs, offset);
             if together == 0 {
-                let reason = match is_restoring {
-                    true => Rejection::Busy {
+                let reason = if is_restoring {
+                    Rejection::Busy {
                         waiting: self.waiting,
-                    },
-                    false => Rejection::DiskFull,
+                    }
+                } else {
+                    Rejection::DiskFull
                 };
                 // A placeholder for a command that was not cancelled is a rejection.
                 self.end_sent(sequence, |state| match state {
@@ -1646,7 +1647,9 @@ mod tests {
         fn turn(&mut self) {
             self.client.detect_loss(self.local.applied().index);
             let outgoing = self.client.outgoing(self.now, self.leader, self.term);
-            self.link.extend(outgoing.open.then_some(Message::Open));
+            if outgoing.open {
+                self.link.push(Message::Open);
+            }
             self.link
                 .extend(outgoing.batches.into_iter().map(Message::Batch));
             self.link.extend(outgoing.probe.map(Message::Probe));

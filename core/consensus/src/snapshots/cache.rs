@@ -140,7 +140,9 @@ impl SnapshotCache {
     /// only the manifest may be waiting for disk space indefinitely.
     pub(crate) fn is_store_fetched(&self) -> bool {
         let stored = self.stored().map(|it| it.manifest.position);
-        (self.pins.values()).any(|pin| pin.has_started && Some(pin.position) == stored)
+        self.pins
+            .values()
+            .any(|pin| pin.has_started && Some(pin.position) == stored)
     }
 
     /// Returns whether the requested chunk must be read from the store, and renews the peer's pin

@@ -174,7 +174,8 @@ impl SnapshotEncoder {
 
     /// Returns whether a snapshot of `point` may fit on the disk. Only an attempt shows its size.
     pub(crate) fn fits(&self, point: &Frozen, ctx: &Context) -> bool {
-        (self.too_large).is_none_or(|(at, len)| at != point.position || len <= len_max(ctx))
+        self.too_large
+            .is_none_or(|(at, len)| at != point.position || len <= len_max(ctx))
     }
 
     /// Returns the index of the current encoding, if it is for the store.

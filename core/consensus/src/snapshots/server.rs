@@ -271,7 +271,10 @@ impl SnapshotServer {
         // A snapshot that cannot be published yet must not keep the other groups waiting.
         let can_publish = ctx.has_backups() && !events.is_replaying();
         let encoding = self.encoder.saving();
-        self.saving = (self.writer.completing()).or(encoding.filter(|_| can_publish));
+        self.saving = self
+            .writer
+            .completing()
+            .or(encoding.filter(|_| can_publish));
         // All groups can write a part before any of them learns that space has become low.
         let disk = &ctx.limits.disk;
         let parts_len = disk.groups.saturating_mul(ctx.config.inline_bytes_max);
@@ -298,8 +301,10 @@ impl SnapshotServer {
             return false;
         }
         let log_bytes = replica.log_bytes();
-        let growth =
-            (self.encoder.growth(log_bytes)).min(log_bytes - self.forced_at.min(log_bytes));
+        let growth = self
+            .encoder
+            .growth(log_bytes)
+            .min(log_bytes - self.forced_at.min(log_bytes));
         let is_due =
             (disk.level != DiskLevel::Normal || disk.is_awaited) && self.paused_until.is_none();
         if !is_due && growth < disk.reserve / 4 {
@@ -496,9 +501,10 @@ impl SnapshotServer {
     pub(crate) fn distance(&self, ctx: &Context) -> u64 {
         let disk = &ctx.limits.disk;
         let share = memory_share(ctx).min(disk.reserve / 2);
-        let distance = match disk.is_tight() {
-            true => disk.reserve / 4,
-            false => share.max(self.encoder.last_len()),
+        let distance = if disk.is_tight() {
+            disk.reserve / 4
+        } else {
+            share.max(self.encoder.last_len())
         };
         distance.max(LIMIT_MIN).min(ctx.config.snapshot_bytes)
     }
@@ -554,11 +560,12 @@ impl SnapshotServer {
         }
         let log = raft.log();
         let distance = self.distance(ctx);
-        let sizes = match ctx.limits.disk.is_tight() {
-            true => (distance, 0),
+        let sizes = if ctx.limits.disk.is_tight() {
+            (distance, 0)
+        } else {
             // Only the entries above the snapshot make snapshots rarer, so the entries below it
             // stay within the budget even if the state is large.
-            false => (ctx.config.snapshot_bytes, distance.min(memory_share(ctx))),
+            (ctx.config.snapshot_bytes, distance.min(memory_share(ctx)))
         };
         let (longest, shortest) = self.writer.windows(covered, sizes, &ctx.config, log);
         // A leader exceeds its budget rather than make a busy follower download a snapshot.
@@ -574,9 +581,10 @@ impl SnapshotServer {
             let size = |index| log.entry(index).map(Entry::size);
             self.retain_from = self.cache.retain_from(now, wanted, size);
         }
-        let keep = match ctx.limits.disk.can_await_peer() {
-            true => self.retain_from,
-            false => wanted,
+        let keep = if ctx.limits.disk.can_await_peer() {
+            self.retain_from
+        } else {
+            wanted
         };
         if let Some(through) = self.writer.next_compaction(keep, log, &ctx.disk) {
             raft.compact_through(ctx, through);

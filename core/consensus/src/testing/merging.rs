@@ -234,9 +234,10 @@ impl Ledger {
         let Some(seal) = agreed.merging.first_unlifted_at(version.index) else {
             panic!("{version:?} is discarded, although the member has applied its reopening");
         };
-        let commands = match agreed.merging.is_reopened(seal) {
-            true => seal.commands,
-            false => agreed.effects().len() as u64,
+        let commands = if agreed.merging.is_reopened(seal) {
+            seal.commands
+        } else {
+            agreed.effects().len() as u64
         };
         assert!(
             commands <= *total_commands,

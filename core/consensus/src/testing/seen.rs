@@ -139,7 +139,10 @@ impl LastStatus {
         self.commit = status.commit;
         self.applied = status.applied;
         // One step can lift a seal, apply commands and then apply another seal.
-        self.stays_sealed = (self.phase.seal()).filter(|seal| status.phase.seal() == Some(*seal));
+        self.stays_sealed = self
+            .phase
+            .seal()
+            .filter(|seal| status.phase.seal() == Some(*seal));
         self.phase = status.phase;
         if self.configuration != *status.configuration {
             self.configuration = status.configuration.clone();

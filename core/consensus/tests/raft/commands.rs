@@ -292,7 +292,9 @@ impl Interpreter {
                 name: NodeName::of(&alias.unwrap_or(node + 1).to_string()),
                 since: self.cluster.now - Duration::from_secs(uptime as u64),
             });
-            self.observers.extend(observes.then_some(node));
+            if observes {
+                self.observers.insert(node);
+            }
             if self.observers.contains(&node) {
                 boot.identity.preference = LeadershipPreference::Observer;
             }

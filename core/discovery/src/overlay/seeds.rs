@@ -325,9 +325,10 @@ impl Seeds {
         });
         let now = ctx.now;
         let due = (0..self.lost.len()).filter(|it| self.lost[*it].next_at <= now);
-        let position = match ctx.prefers_long_lived() {
-            true => due.min_by_key(|it| Reverse(self.lost[*it].weight)),
-            false => due.min(),
+        let position = if ctx.prefers_long_lived() {
+            due.min_by_key(|it| Reverse(self.lost[*it].weight))
+        } else {
+            due.min()
         };
         let due = position
             .and_then(|position| self.lost.remove(position))

@@ -301,9 +301,10 @@ impl PathTable {
                 quota.take(now, len)
             });
             let known_at = self.quota.get(&to).and_then(|it| it.arrives_at);
-            return match is_allowed {
-                true => PacketAction::Forward(to, known_at),
-                false => PacketAction::Done,
+            return if is_allowed {
+                PacketAction::Forward(to, known_at)
+            } else {
+                PacketAction::Done
             };
         }
         let Some(address) = self.by_route.get(&route).copied() else {

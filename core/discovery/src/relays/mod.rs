@@ -185,7 +185,8 @@ impl RelaySelection {
     }
 
     fn links(&self) -> usize {
-        (self.relays.values())
+        self.relays
+            .values()
             .filter_map(|relay| relay.state.link())
             .count()
     }
@@ -193,13 +194,17 @@ impl RelaySelection {
     /// Connects to the best idle relays until all slots are in use.
     fn fill_slots(&mut self) {
         for _ in self.links()..RELAYS_MAX {
-            let idle =
-                (self.relays.iter_mut()).filter(|(_, relay)| relay.state == RelayLinkState::Idle);
+            let idle = self
+                .relays
+                .iter_mut()
+                .filter(|(_, relay)| relay.state == RelayLinkState::Idle);
             // Rank by failures before round-trip time, because a dead relay can remain in the
             // catalog for minutes. Otherwise, nearby dead relays would take turns in the slots, and
             // a working relay would never be tried.
             let best = idle.min_by_key(|(peer, relay)| {
-                let rtt = (relay.rtt).map_or(u128::MAX, |rtt| rtt.as_millis() / RTT_STEP_MILLIS);
+                let rtt = relay
+                    .rtt
+                    .map_or(u128::MAX, |rtt| rtt.as_millis() / RTT_STEP_MILLIS);
                 (relay.failures, rtt, xor_distance(&self.local, peer))
             });
             let Some((&peer, relay)) = best else {
@@ -214,11 +219,16 @@ impl RelaySelection {
     }
 
     fn announcement(&self) -> Announcement {
-        let connected = (self.relays.iter()).filter_map(|(peer, relay)| match relay.state {
-            RelayLinkState::Connected { observed, .. } => Some((*peer, observed)),
-            _ => None,
-        });
-        let mut addresses = (connected.clone().map(|(_, address)| address))
+        let connected = self
+            .relays
+            .iter()
+            .filter_map(|(peer, relay)| match relay.state {
+                RelayLinkState::Connected { observed, .. } => Some((*peer, observed)),
+                _ => None,
+            });
+        let mut addresses = connected
+            .clone()
+            .map(|(_, address)| address)
             .filter(|it| !self.local_addresses.contains(it) && !it.ip().is_loopback());
         // Announce a public address only if all relays observe the same one. A symmetric NAT uses a
         // different port for each destination, and no other peer can use those ports.
@@ -231,7 +241,9 @@ impl RelaySelection {
 }
 
 fn with_link(relays: &mut BTreeMap<PeerId, Relay>, link: LinkId) -> Option<&mut Relay> {
-    (relays.values_mut()).find(|relay| relay.state.link() == Some(link))
+    relays
+        .values_mut()
+        .find(|relay| relay.state.link() == Some(link))
 }
 
 /// Breaks ties between relays in an order that differs from node to node.

@@ -51,7 +51,9 @@ impl RelayUsage {
     fn stop(&mut self, has_stopped: impl Fn(&PeerId) -> bool) -> bool {
         let before = self.running.len();
         self.running.retain(|relay, address| {
-            self.stopped.extend(has_stopped(relay).then_some(*address));
+            if has_stopped(relay) {
+                self.stopped.push_back(*address);
+            }
             !has_stopped(relay)
         });
         self.stopped

@@ -105,7 +105,9 @@ fn dials(single: &mut SingleNode, index: u64, seconds: u64) -> Vec<Instant> {
     for _ in 0..seconds * 10 {
         for (at, output) in single.advance(Duration::from_millis(100)) {
             if let Output::Connect(address) = output {
-                dials.extend((address.id == peer(index).id).then_some(at));
+                if address.id == peer(index).id {
+                    dials.push(at);
+                }
                 single.input(Input::ConnectFailed(address.id));
             }
         }

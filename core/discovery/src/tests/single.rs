@@ -730,7 +730,9 @@ fn lost_neighbour_is_redialled_until_it_renews_its_entry() {
         for _ in 0..time {
             for (at, output) in single.advance(Duration::from_millis(100)) {
                 if let Output::Connect(address) = output {
-                    dials.extend((address.id == peer(0).id).then_some(at));
+                    if address.id == peer(0).id {
+                        dials.push(at);
+                    }
                     single.input(Input::ConnectFailed(address.id));
                 }
             }

@@ -142,7 +142,10 @@ impl Admission {
 
     /// Returns whether a call of `len` bytes fits in addition to `usage`.
     fn has_room(&self, usage: Usage, len: usize) -> bool {
-        let capacity = (self.limits.max_concurrent).saturating_add(self.limits.max_waiting);
+        let capacity = self
+            .limits
+            .max_concurrent
+            .saturating_add(self.limits.max_waiting);
         usage.calls < capacity && usage.len + len <= REQUESTS_LEN_MAX
     }
 
@@ -198,7 +201,11 @@ impl Admission {
     /// Starts or queues a call whose request has arrived. `rtt` returns the round-trip time to its
     /// caller.
     pub fn enqueue(&mut self, id: AdmissionId, rtt: impl FnOnce() -> Duration) {
-        let Some(call) = (self.calls.get(&id)).filter(|it| it.state == CallState::Arriving) else {
+        let Some(call) = self
+            .calls
+            .get(&id)
+            .filter(|it| it.state == CallState::Arriving)
+        else {
             return;
         };
         if self.is_closed {
@@ -383,8 +390,9 @@ impl Admission {
             return;
         };
         self.timeouts.remove(&(call.timeout, id));
-        self.timeouts
-            .extend((timeout != Instant::FAR_FUTURE).then_some((timeout, id)));
+        if timeout != Instant::FAR_FUTURE {
+            self.timeouts.insert((timeout, id));
+        }
         match state {
             CallState::Queued => self.queue.insert(id),
             _ => self.queue.remove(&id),

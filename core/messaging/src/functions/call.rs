@@ -102,9 +102,10 @@ impl Redirect {
     /// Safety: a suspected handler may be alive, so only idempotent work may move after it was
     /// sent.
     fn of(may_run_again: bool, pool: &Pool) -> Self {
-        match may_run_again || mutant!(pool, SuspicionRepeatsCall) {
-            true => Self::Always,
-            false => Self::BeforeSending,
+        if may_run_again || mutant!(pool, SuspicionRepeatsCall) {
+            Self::Always
+        } else {
+            Self::BeforeSending
         }
     }
 }
@@ -323,7 +324,9 @@ impl Router {
             AttemptError::Refused(CallRefusal::Busy | CallRefusal::QueueTimeout) => {
                 pool.mark_full(now, peer);
                 self.full.insert(peer);
-                self.overflowing.extend(attempt.may_wait.then_some(peer));
+                if attempt.may_wait {
+                    self.overflowing.insert(peer);
+                }
                 self.reason = Failure::Busy;
                 self.may_succeed = true;
             }

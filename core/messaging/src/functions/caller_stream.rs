@@ -205,9 +205,10 @@ impl CallerStream {
             Some(OutboundCall::Written) => {
                 self.cancel(id);
                 // Safety: the handler may read the call before it reads the cancellation.
-                match mutant!(WithdrawnCallNotStarted) {
-                    true => SharedOutcome::NotStarted,
-                    false => UNKNOWN,
+                if mutant!(WithdrawnCallNotStarted) {
+                    SharedOutcome::NotStarted
+                } else {
+                    UNKNOWN
                 }
             }
             Some(OutboundCall::Moved) => {
@@ -420,9 +421,10 @@ impl Machine for CallerStream {
             return;
         }
         let is_needed = std::mem::take(&mut self.is_used) || self.has_pending_calls();
-        match self.phase != StreamPhase::Closing && is_needed {
-            true => self.timeout = now + IDLE_INTERVAL,
-            false => self.end(),
+        if self.phase != StreamPhase::Closing && is_needed {
+            self.timeout = now + IDLE_INTERVAL;
+        } else {
+            self.end();
         }
     }
 

@@ -302,7 +302,9 @@ impl StreamModel {
         // A refused call would use another stream.
         if let Ok(started) = self.caller.start(call) {
             let is_woken = false;
-            let earlier = (self.waiting).insert(started.id, WaitingCall { deadline, is_woken });
+            let earlier = self
+                .waiting
+                .insert(started.id, WaitingCall { deadline, is_woken });
             assert!(earlier.is_none(), "an id is in use");
         }
     }

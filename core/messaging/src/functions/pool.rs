@@ -209,9 +209,10 @@ impl Pool {
                 .filter(|(id, _)| *id != peer)
                 .map(|(_, it)| it)
         };
-        let failures = match mutant!(self, SharedFailureEjects) {
-            true => 0,
-            false => others().map(|it| it.failures).sum::<u64>(),
+        let failures = if mutant!(self, SharedFailureEjects) {
+            0
+        } else {
+            others().map(|it| it.failures).sum::<u64>()
         };
         let results = others().map(|it| it.results).sum::<u64>().max(1);
         let run = own.consecutive_failures;
@@ -249,7 +250,11 @@ impl Pool {
     ) -> Vec<PeerId> {
         let mut best = None;
         let mut peers = Vec::new();
-        for peer in (candidates.handlers.iter()).filter(|it| !excluded.contains(it)) {
+        for peer in candidates
+            .handlers
+            .iter()
+            .filter(|it| !excluded.contains(it))
+        {
             let handler = self.handlers.get(peer);
             let rank = [
                 candidates.suspects.contains(peer),
@@ -260,7 +265,9 @@ impl Pool {
                 best = Some(rank);
                 peers.clear();
             }
-            peers.extend((best == Some(rank)).then_some(*peer));
+            if best == Some(rank) {
+                peers.push(*peer);
+            }
         }
         peers
     }

@@ -81,9 +81,10 @@ impl ConsumedStreams {
             return None;
         }
         let ids = self.listed.iter().flat_map(|stream| *stream.as_bytes());
-        Some(match self.listed.is_empty() {
-            true => LocalChange::RemoveExtension(EXTENSION),
-            false => LocalChange::SetExtension(EXTENSION, ids.collect::<Bytes>()),
+        Some(if self.listed.is_empty() {
+            LocalChange::RemoveExtension(EXTENSION)
+        } else {
+            LocalChange::SetExtension(EXTENSION, ids.collect::<Bytes>())
         })
     }
 }

@@ -265,12 +265,15 @@ impl Watched {
             let period = now.since(std::mem::replace(&mut self.read_at, now));
             self.spent_at = now + 2 * period.clamp(WINDOW, STALL_TIMEOUT);
         }
-        self.credit = match was_blocking {
-            true => self.credit.saturating_add(read),
-            false => 0,
+        self.credit = if was_blocking {
+            self.credit.saturating_add(read)
+        } else {
+            0
         };
         self.waits.retain(|at| now.since(*at) < WINDOW);
-        self.waits.extend(observed.is_blocking.then_some(now));
+        if observed.is_blocking {
+            self.waits.push_back(now);
+        }
         is_recent && !observed.is_blocking && observed.report.starved != before.report.starved
     }
 

@@ -276,9 +276,10 @@ impl ProducerMachine {
         let is_same_kind = |id| self.best_effort.contains(&id) == request.is_best_effort;
         let has_slot = !waits && replaced.is_some_and(is_same_kind);
         let max = self.max_consumers();
-        let used = match request.is_best_effort {
-            true => self.best_effort.len(),
-            false => self.used_slots(),
+        let used = if request.is_best_effort {
+            self.best_effort.len()
+        } else {
+            self.used_slots()
         };
         let is_full = used >= max && !has_slot;
         let max_waiting = self.config.max_waiting.min(WAITING_MAX);
@@ -305,8 +306,9 @@ impl ProducerMachine {
             self.outputs
                 .push_back(Output::Event(Event::Waiting { id, peer }));
         } else {
-            self.best_effort
-                .extend(request.is_best_effort.then_some(id));
+            if request.is_best_effort {
+                self.best_effort.insert(id);
+            }
             self.accept(id, subscription);
         }
     }

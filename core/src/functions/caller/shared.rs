@@ -151,9 +151,10 @@ impl CallerCore {
         if span.is_open() {
             // The application's error type may not be printable.
             let error = CallError::<()>::from(failure.clone());
-            span.end(match error.may_have_applied() {
-                true => Outcome::Unknown(&error),
-                false => Outcome::Failed(&error),
+            span.end(if error.may_have_applied() {
+                Outcome::Unknown(&error)
+            } else {
+                Outcome::Failed(&error)
             });
         }
         failure.into()
@@ -169,7 +170,9 @@ impl CallerCore {
         let wait = Box::pin(async {
             let acquire = pin!(self.running.clone().acquire_owned());
             let tasks = &self.functions.0.tasks;
-            (tasks.timeout_at(deadline, "turn of a call", Budgeted::new(acquire))).await
+            tasks
+                .timeout_at(deadline, "turn of a call", Budgeted::new(acquire))
+                .await
         });
         wait.await?.ok()
     }

@@ -154,10 +154,13 @@ impl RunningAttempt {
         // Safety: a call that was written at the last moment must not be sent again.
         let mut sent = match (result, sent) {
             (Ok(()), Some(sent)) => sent,
-            (Err(error), Some(SentCall::Shared(call))) => match call.take_back() {
-                true => return Err(error),
-                false => SentCall::Shared(call),
-            },
+            (Err(error), Some(SentCall::Shared(call))) => {
+                if call.take_back() {
+                    return Err(error);
+                } else {
+                    SentCall::Shared(call)
+                }
+            }
             (result, _) => return Err(result.err().unwrap_or(AttemptError::Unreachable)),
         };
         let answer = core.answer(attempt.peer, &mut sent);
@@ -188,7 +191,9 @@ impl RunningAttempt {
                 request: payload,
                 deadline: attempt.deadline,
             };
-            let call = (shared.outbound).start(attempt.peer, self.core.gate.as_ref(), call);
+            let call = shared
+                .outbound
+                .start(attempt.peer, self.core.gate.as_ref(), call);
             return match sent.insert(SentCall::Shared(call)) {
                 SentCall::Shared(call) if call.is_delayed => {
                     let written = pin!(call.written());
@@ -246,9 +251,10 @@ impl RunningAttempt {
         if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
-        let timed_out = match stalled.is_some() {
-            true => AttemptError::TimedOut,
-            false => AttemptError::Unreachable,
+        let timed_out = if stalled.is_some() {
+            AttemptError::TimedOut
+        } else {
+            AttemptError::Unreachable
         };
         let watched = Box::pin(async {
             crate::select! {

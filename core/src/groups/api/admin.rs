@@ -68,16 +68,18 @@ impl GroupAdmin {
     }
 
     const fn check_writable(&self) -> Result<(), OperationRefused> {
-        match self.may_write {
-            true => Ok(()),
-            false => Err(OperationRefused::ReadOnly),
+        if self.may_write {
+            Ok(())
+        } else {
+            Err(OperationRefused::ReadOnly)
         }
     }
 
     fn send(&self, event: Event) -> Result<(), Error> {
-        match self.membership.send_event(event) {
-            true => Ok(()),
-            false => Err(OperationRefused::NotAMember.into()),
+        if self.membership.send_event(event) {
+            Ok(())
+        } else {
+            Err(OperationRefused::NotAMember.into())
         }
     }
 

@@ -208,7 +208,12 @@ impl Groups {
     ) -> Result<bool, BackupError> {
         // The state is stored in the log, and then in a snapshot. The backup of the replaced state
         // uses the headroom.
-        let limits = (self.0.resources.store.as_ref()).map(|store| store.limits().get());
+        let limits = self
+            .0
+            .resources
+            .store
+            .as_ref()
+            .map(|store| store.limits().get());
         let missing = limits.map_or(0, |it| {
             it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
         });

@@ -44,7 +44,10 @@ impl Groups {
             let admitted = decisions.wait_for(|it| it.get(&peer) == Some(&true));
             admitted.await.is_ok()
         };
-        let admitted = (self.0.tasks).timeout(TICKET_TIMEOUT, "admin tickets", admitted);
+        let admitted = self
+            .0
+            .tasks
+            .timeout(TICKET_TIMEOUT, "admin tickets", admitted);
         admitted.await == Some(true)
     }
 }

@@ -217,7 +217,9 @@ impl JoinOptions {
         let multiplexer = node.multiplexer.clone();
         multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);
 
-        let replaced = (store.as_ref().filter(|_| self.joiner != Joiner::Store))
+        let replaced = store
+            .as_ref()
+            .filter(|_| self.joiner != Joiner::Store)
             .and_then(|store| self.groups.remember(store, group, &descriptor));
         let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
         let name = registration.name.clone();
@@ -324,7 +326,11 @@ impl JoinOptions {
         let name = self.name_of(group);
         let status = watch::Sender::new(GroupStatus::new());
         let meter = Arc::new(GroupMeter::default());
-        let gate = (self.groups.0.gates).open(name.clone(), self.validators.clone());
+        let gate = self
+            .groups
+            .0
+            .gates
+            .open(name.clone(), self.validators.clone());
         let runtime = self.groups.0.tasks.runtime();
         let joined = JoinedGroup {
             name: name.clone(),

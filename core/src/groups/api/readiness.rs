@@ -62,7 +62,9 @@ impl Groups {
             let supervisor = &self.supervision().supervisor;
             let has_groups =
                 supervisor.has_hosts() || groups.iter().any(|it| supervisor.is_open(&it.group));
-            (startup.has_ended).fetch_or(has_groups || uptime >= STARTUP_MAX, Ordering::Relaxed);
+            startup
+                .has_ended
+                .fetch_or(has_groups || uptime >= STARTUP_MAX, Ordering::Relaxed);
         }
         GroupsMetrics { groups, is_joining }
     }
@@ -87,9 +89,12 @@ impl Groups {
                 .and_then(|store| store.reads.stall(resumed_at));
             let stall = stall.max(read_stall).filter(|_| joined.is_durable);
             // A write that lacks space is repeated, and therefore looks like a stalled one.
-            let disk = stall.map(|duration| match is_full {
-                true => Unavailable::DiskFull,
-                false => Unavailable::DiskStalled(duration),
+            let disk = stall.map(|duration| {
+                if is_full {
+                    Unavailable::DiskFull
+                } else {
+                    Unavailable::DiskStalled(duration)
+                }
             });
             let unavailable = Unavailable::of(&status, disk);
             let scope = ReadinessScope {
@@ -173,7 +178,9 @@ impl Streaks {
                 .get(&group.group)
                 .map_or(1, |it| it.saturating_add(1));
             self.0.insert(group.group, streak);
-            due.extend((streak == REVIEWS_BEFORE_WARNING).then_some(group));
+            if streak == REVIEWS_BEFORE_WARNING {
+                due.push(group);
+            }
         }
         due
     }

@@ -134,7 +134,9 @@ impl EventClient {
             Ok(step) => step,
             Err(end) => {
                 if let FollowEnd::Violation(reason) = end {
-                    (source.receiver).violation(LinkError::Violation(reason.to_owned()));
+                    source
+                        .receiver
+                        .violation(LinkError::Violation(reason.to_owned()));
                 }
                 search.handle(now, SelectionInput::Failed(peer, end));
                 return None;

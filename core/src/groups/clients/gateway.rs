@@ -164,7 +164,10 @@ impl GatewayStream {
                 },
                 _ = timer.until(Some((self.machine.poll_timeout(), "health of a gateway"))) => {
                     let health = self.health();
-                    if let Err(refusal) = self.machine.check(runtime.now(), health, sender.unsent(), receiver.buffered()) {
+                    let now = runtime.now();
+                    let unsent = sender.unsent();
+                    let buffered = receiver.buffered();
+                    if let Err(refusal) = self.machine.check(now, health, unsent, buffered) {
                         return Ok(refusal);
                     }
                     self.watches.iter_mut().for_each(|watches| watches.request_progress());
@@ -190,7 +193,7 @@ impl GatewayStream {
                     for count in 1..=MESSAGES_PER_TURN_MAX {
                         let message = next.take().transpose()?;
                         let Some(message) = message else { break };
-                        (self.machine.receive(now, &message))
+                        self.machine.receive(now, &message)
                             .map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
                         if let Some(refusal) = self.handle(message).await {
                             return Ok(refusal);
@@ -241,8 +244,16 @@ impl GatewayStream {
                 break;
             }
             let produced = match source {
-                0 => (self.machine.next_read()).map(|(id, query)| self.read(id, query)),
-                1 => (self.results.1.try_recv().ok()).map(|(it, _permit)| self.push_result(it)),
+                0 => self
+                    .machine
+                    .next_read()
+                    .map(|(id, query)| self.read(id, query)),
+                1 => self
+                    .results
+                    .1
+                    .try_recv()
+                    .ok()
+                    .map(|(it, _permit)| self.push_result(it)),
                 _ => {
                     let cx = &mut Context::from_waker(Waker::noop());
                     match self.watches.as_mut().map(|watches| watches.poll(cx)) {
@@ -311,10 +322,17 @@ impl GatewayStream {
                 Some((_, CommandRefusal::Lossy)) => return Some(GatewayRefusal::Lossy),
                 Some((sequence, CommandRefusal::Invalid(reason))) => {
                     let invalid = GatewayMessage::Invalid(batch.session, sequence, reason);
-                    (self.machine).push_report(self.member.tasks.runtime().now(), invalid);
+                    self.machine
+                        .push_report(self.member.tasks.runtime().now(), invalid);
                     return None;
                 }
-                None => kib = (batch.commands.len_bytes().div_ceil(1_024)).clamp(1, QUEUED_KIB_MAX),
+                None => {
+                    kib = batch
+                        .commands
+                        .len_bytes()
+                        .div_ceil(1_024)
+                        .clamp(1, QUEUED_KIB_MAX);
+                }
             },
             ClientMessage::Attach { .. }
             | ClientMessage::Open(_)
@@ -380,7 +398,8 @@ impl GatewayStream {
 
 impl Drop for GatewayStream {
     fn drop(&mut self) {
-        (self.member).send_event(Event::Client(self.id, ClientEvent::Disconnected));
+        self.member
+            .send_event(Event::Client(self.id, ClientEvent::Disconnected));
     }
 }
 

@@ -122,7 +122,10 @@ impl ClientOptions {
             let name = queue.name.clone();
             let search = MemberSearch::new(groups.clone(), name, credentials.clone(), service);
             let worker = ClientWorker::new(queue.clone(), state_sender, search);
-            (groups.0.clients).spawn("client", worker.run(commands, requests, closing.clone()));
+            groups
+                .0
+                .clients
+                .spawn("client", worker.run(commands, requests, closing.clone()));
             let closing = closing.drop_guard();
 
             let is_refused = |state: &ClientState| {
@@ -140,9 +143,10 @@ impl ClientOptions {
             let decided = decided.unwrap_or_else(|| Ok(state.borrow().clone()));
             let decided = decided.map_err(|_| shutting_down())?;
             let Some((_, status)) = decided.gateway else {
-                let kind = match is_refused(&decided) {
-                    true => ErrorKind::PermissionDenied,
-                    false => ErrorKind::Unavailable,
+                let kind = if is_refused(&decided) {
+                    ErrorKind::PermissionDenied
+                } else {
+                    ErrorKind::Unavailable
                 };
                 let name = &queue.name;
                 let reason = decided.explain(&groups.0.connections);

@@ -201,7 +201,9 @@ impl MemberSearch {
             return;
         };
         let sender = &mut gateway.link.sender;
-        let queued = (messages.into_iter()).try_for_each(|message| queue(sender, &message));
+        let queued = messages
+            .into_iter()
+            .try_for_each(|message| queue(sender, &message));
         gateway.is_stopped =
             queued.is_err() || matches!(sender.flush().now_or_never(), Some(Err(_)));
     }
@@ -215,7 +217,9 @@ impl MemberSearch {
         }
         let timeout = self.selection.poll_timeout();
         let awaits_members = self.selection.awaits_members();
-        let (sender, receiver) = (self.gateway.as_mut())
+        let (sender, receiver) = self
+            .gateway
+            .as_mut()
             .map(
                 |GatewayLink {
                      link, is_stopped, ..

@@ -50,9 +50,10 @@ pub(super) fn session(
     group: GroupId,
 ) -> Result<AdminSession, LinkError> {
     // A node's connection to itself has no keys, and its proofs never leave the process.
-    let exporter = match connection.peer() == groups.0.local {
-        true => [0; 32],
-        false => connection.export_keying_material(b"smalti clients 1", b"")?,
+    let exporter = if connection.peer() == groups.0.local {
+        [0; 32]
+    } else {
+        connection.export_keying_material(b"smalti clients 1", b"")?
     };
     Ok(AdminSession { group, exporter })
 }
@@ -106,7 +107,8 @@ async fn authorize(
     }
     let accepted = GatewayAccepted {
         proof: MemberProof::new(session, &key, &access),
-        may_write: (access.verifier())
+        may_write: access
+            .verifier()
             .is_none_or(|it| request.proof.proves_write_key(session, &it)),
         requires_tickets: gate.is_some(),
     };
@@ -148,7 +150,9 @@ async fn respond(
                 (Service::Events(start, filter), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),
-                    end = send_events(groups, store, group, *start, filter.as_ref(), &mut sender, charge) => end,
+                    end = send_events(
+                        groups, store, group, *start, filter.as_ref(), &mut sender, charge,
+                    ) => end,
                 },
                 (Service::Gateway { allows_stale }, _, Some((member, service))) => {
                     let client = AcceptedClient {
@@ -181,6 +185,9 @@ async fn respond(
         sender.finish();
         sender.stopped().await.map(drop)
     };
-    let closed = (groups.0.tasks).timeout(CLOSE_TIMEOUT, "end of a client", close);
+    let closed = groups
+        .0
+        .tasks
+        .timeout(CLOSE_TIMEOUT, "end of a client", close);
     closed.await.unwrap_or(Ok(()))
 }

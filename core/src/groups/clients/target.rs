@@ -112,15 +112,16 @@ impl ClientTarget {
             // Safety: any node can claim to be a member, so nothing is sent or accepted before a
             // proof.
             Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
-                match groups.has_tickets(self.gate.as_ref(), peer).await {
-                    true => Ok(MemberLink {
+                if groups.has_tickets(self.gate.as_ref(), peer).await {
+                    Ok(MemberLink {
                         peer,
                         accepted,
                         sender,
                         receiver,
                         watch,
-                    }),
-                    false => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
+                    })
+                } else {
+                    Err(FollowEnd::Refused(GatewayRefusal::MissingTicket))
                 }
             }
             Ok(_)

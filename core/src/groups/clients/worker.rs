@@ -337,9 +337,10 @@ impl ClientWorker {
         if !is_draining {
             self.search.send(self.machine.poll_messages(now));
         }
-        match self.machine.requires_probes() {
-            true => self.search.start_probes(),
-            false => self.search.stop_probes(),
+        if self.machine.requires_probes() {
+            self.search.start_probes();
+        } else {
+            self.search.stop_probes();
         }
         self.publish();
         while let Some((call, outcome)) = self.machine.poll_ended() {

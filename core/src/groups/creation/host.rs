@@ -355,9 +355,10 @@ impl driver::MachineHost for CreationHost {
             // The caller may no longer be waiting.
             let _ = reply.send(machine.durable_groups());
         }
-        match self.is_shut_down {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if self.is_shut_down {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     }
 }

@@ -173,7 +173,8 @@ impl GroupStatus {
             has_lost_replica: redundancy.has_lost_replica,
             generation_changes: self.generation_changes,
             release: status.release,
-            quorum_lost: (status.quorum_loss)
+            quorum_lost: status
+                .quorum_loss
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
             conflict: status.conflict,
             waiting,

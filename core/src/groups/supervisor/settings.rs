@@ -60,10 +60,11 @@ impl Mismatch {
 impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} `{}`, but ", self.setting, self.current)?;
-        match self.current == self.wanted {
+        if self.current == self.wanted {
             // All closures in one function have the same name.
-            true => f.write_str("another type with that name was requested"),
-            false => write!(f, "`{}` was requested", self.wanted),
+            f.write_str("another type with that name was requested")
+        } else {
+            write!(f, "`{}` was requested", self.wanted)
         }
     }
 }

@@ -322,11 +322,14 @@ fn explore(operations: &[Op], config: &Config) -> usize {
         }
         for index in 0..=operations.len() {
             let mut next = node.clone();
-            let has_changed = match index < operations.len() {
-                true => next.step(index, config),
-                false => next.advance(config),
+            let has_changed = if index < operations.len() {
+                next.step(index, config)
+            } else {
+                next.advance(config)
             };
-            stack.extend(has_changed.then_some(next));
+            if has_changed {
+                stack.push(next);
+            }
         }
         node.check_settled(config);
     }

@@ -154,9 +154,10 @@ impl BondInbox for Mailbox {
     }
 
     fn reachable(&self, peer: PeerId, is_reachable: bool) {
-        self.input(match is_reachable {
-            true => Input::Reachable(peer),
-            false => Input::Unreachable(peer),
+        self.input(if is_reachable {
+            Input::Reachable(peer)
+        } else {
+            Input::Unreachable(peer)
         });
     }
 

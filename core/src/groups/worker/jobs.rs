@@ -207,7 +207,11 @@ impl GroupWorker {
         });
         let tasks = parts.tasks.clone();
         let name = parts.name.clone();
-        let limits = (parts.resources.store.as_ref()).map(|store| store.limits().subscribe());
+        let limits = parts
+            .resources
+            .store
+            .as_ref()
+            .map(|store| store.limits().subscribe());
         let stopping = self.jobs.stopping.clone();
         Box::pin(async move {
             if let Some(mut limits) = limits.filter(|limits| limits.borrow().room() < len) {

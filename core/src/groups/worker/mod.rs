@@ -568,7 +568,9 @@ impl GroupWorker {
             is_cramped,
         };
         if std::mem::replace(&mut self.snapshots, snapshots) != snapshots {
-            (self.parts.resources).set_snapshots(self.parts.group, snapshots);
+            self.parts
+                .resources
+                .set_snapshots(self.parts.group, snapshots);
         }
         let is_forming = status.generation.is_none();
         let differs = is_forming.then(|| self.parts.machine.incompatible_member());

@@ -80,11 +80,13 @@ impl NodeResources {
 
     /// Records what the snapshots of `group` require of the disk.
     pub(super) fn set_snapshots(&self, group: GroupId, needs: SnapshotNeeds) {
-        self.cramped
-            .send_if_modified(|cramped| match needs.is_cramped {
-                true => cramped.insert(group),
-                false => cramped.remove(&group),
-            });
+        self.cramped.send_if_modified(|cramped| {
+            if needs.is_cramped {
+                cramped.insert(group)
+            } else {
+                cramped.remove(&group)
+            }
+        });
         self.saving.send_if_modified(|saving| {
             let first = saving.front().copied();
             saving.retain(|(other, _)| *other != group);
@@ -154,9 +156,12 @@ impl NodeResources {
     /// Counts the start or the end of damage to the data of `group`.
     pub(in crate::groups) fn set_damaged(&self, group: GroupId, is_damaged: bool) {
         let mut damaged = self.damaged.lock().ignore_poison();
-        self.with_disk(|disk| match is_damaged {
-            true => disk.damage_found += u64::from(damaged.insert(group)),
-            false => disk.repairs += u64::from(damaged.remove(&group)),
+        self.with_disk(|disk| {
+            if is_damaged {
+                disk.damage_found += u64::from(damaged.insert(group));
+            } else {
+                disk.repairs += u64::from(damaged.remove(&group));
+            }
         });
     }
 

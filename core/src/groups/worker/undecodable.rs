@@ -33,9 +33,10 @@ impl GroupWorker {
         status.undecodable_values = count;
         status.is_online = false;
         // A caller that waits for an applied index expects its next read to include that entry.
-        status.applied = match status.generation == before.generation {
-            true => before.applied,
-            false => Index::ZERO,
+        status.applied = if status.generation == before.generation {
+            before.applied
+        } else {
+            Index::ZERO
         };
     }
 }

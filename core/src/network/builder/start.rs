@@ -353,9 +353,10 @@ impl NetworkBuilder {
         let lacks_address = |peer: &BootstrapPeer| !peer.has_address();
         let uses_mdns = config.auto_bootstrap
             && (config.bootstrap.is_empty() || config.bootstrap.iter().any(lacks_address));
-        let keys = match self.uses_dht {
-            true => dht_keys(self.network, secrets),
-            false => Vec::new(),
+        let keys = if self.uses_dht {
+            dht_keys(self.network, secrets)
+        } else {
+            Vec::new()
         };
         Ok((endpoint, search(runtime, &presence, uses_mdns, keys)?))
     }

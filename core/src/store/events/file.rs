@@ -158,9 +158,10 @@ impl FileCursor {
     /// Opens a cursor at or before `offset`.
     pub(super) fn open(disk: &dyn Disk, file: &EventFile, offset: u64) -> io::Result<Self> {
         let handle = file.open(disk)?;
-        let len = match is_only_page_lost(disk, &*handle)? {
-            true => 0,
-            false => handle.len()?,
+        let len = if is_only_page_lost(disk, &*handle)? {
+            0
+        } else {
+            handle.len()?
         };
         let start = file.index.entry_before(offset).unwrap_or(IndexEntry {
             first: file.range.first,

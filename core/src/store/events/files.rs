@@ -145,9 +145,10 @@ impl EventFiles {
             if write.sync && write.copied.is_empty() {
                 self.close(EventOrigin::Copied)?;
             }
-            self.flush(match write.sync {
-                true => Durability::Synced,
-                false => Durability::Written,
+            self.flush(if write.sync {
+                Durability::Synced
+            } else {
+                Durability::Written
             })?;
             self.trim(write)?;
             self.remove_foreign(write)?;

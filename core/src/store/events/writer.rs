@@ -55,9 +55,10 @@ impl EventStore {
             disk: Arc::downgrade(&disk),
             view: watch::Sender::new(StoreView::default()),
             reads: crate::store::ReadWatchdog::new(tasks),
-            budget: match is_durable {
-                true => budget.clone(),
-                false => budget.in_memory(),
+            budget: if is_durable {
+                budget.clone()
+            } else {
+                budget.in_memory()
             },
             pins: std::sync::Mutex::default(),
             report_damage,

@@ -236,9 +236,10 @@ impl Wal {
     }
 
     const fn check_open(&self) -> Result<(), StorageError> {
-        match self.is_closed {
-            true => Err(StorageError::Closed),
-            false => Ok(()),
+        if self.is_closed {
+            Err(StorageError::Closed)
+        } else {
+            Ok(())
         }
     }
 

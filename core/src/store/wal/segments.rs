@@ -295,7 +295,9 @@ impl Segments {
                 range.end = next.extent.end();
             }
             let mut bytes = vec![0; (range.end - range.start) as usize];
-            let read = (self.file(segment)).and_then(|file| file.read_at(range.start, &mut bytes));
+            let read = self
+                .file(segment)
+                .and_then(|file| file.read_at(range.start, &mut bytes));
             *ahead = ReadAhead {
                 segment,
                 range,

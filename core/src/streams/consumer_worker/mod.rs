@@ -66,14 +66,15 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         };
         streams.register_consumer(start.subscribe.stream, start.subscribe.consumer, consumer);
     }
-    let catalog = match start
+    let catalog = if start
         .criteria
         .preferences
         .iter()
         .any(|it| matches!(it, Preference::Near))
     {
-        true => discovery.catalog_watch_with_rtts(),
-        false => discovery.catalog_watch_for(&start.criteria.predicates),
+        discovery.catalog_watch_with_rtts()
+    } else {
+        discovery.catalog_watch_for(&start.criteria.predicates)
     };
     tasks.spawn(
         "consumer catalog watch",
@@ -278,7 +279,8 @@ impl MachineHost for ConsumerWorker {
                         let stream = stream.label();
                         let peer = peer.short();
                         let reason = refusal;
-                        warn_limited!(self.streams.tasks(), %stream, %peer, %reason, "subscription refused");
+                        let tasks = self.streams.tasks();
+                        warn_limited!(tasks, %stream, %peer, %reason, "subscription refused");
                     }
                     machine::Event::HistoryLost { peer } => tracing::info!(
                         stream = %stream.label(),
@@ -357,7 +359,8 @@ impl ConsumerWorker {
 impl Drop for ConsumerWorker {
     /// Cleans up, even if the node stops before the consumer is closed.
     fn drop(&mut self) {
-        (self.streams).unregister_consumer(self.subscribe.stream, self.subscribe.consumer);
+        self.streams
+            .unregister_consumer(self.subscribe.stream, self.subscribe.consumer);
         for subscription in self.attempts.values() {
             subscription.cancelled.cancel();
         }

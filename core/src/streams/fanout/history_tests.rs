@@ -164,7 +164,7 @@ proptest! {
         for step in steps {
             match step {
                 HistoryStep::Push(count) => for _ in 0..count {
-                    push(&fanout, if sent % 7 == 0 { "a message" } else { "b" }, now);
+                    push(&fanout, if sent.is_multiple_of(7) { "a message" } else { "b" }, now);
                     sent += 1;
                 },
                 HistoryStep::Take(n, limit) => {

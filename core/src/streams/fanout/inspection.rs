@@ -39,7 +39,9 @@ impl Fanout {
     pub(in super::super) fn extend(&self, id: SubscriptionId, messages: u64) {
         let mut state = self.lock();
         if let Some((send_queue, ..)) = state.parts(id) {
-            let max = (self.capacity).extension_max(send_queue.messages(), send_queue.bytes());
+            let max = self
+                .capacity
+                .extension_max(send_queue.messages(), send_queue.bytes());
             send_queue.extension = messages.min(max);
         }
         let wakers = std::mem::take(&mut state.senders);

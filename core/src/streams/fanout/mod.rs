@@ -251,9 +251,10 @@ impl Fanout {
             if let Err(error) = sent {
                 break Poll::Ready(Err(error));
             }
-            unchecked = match state.all.is_short() {
-                true => unchecked - 1,
-                false => 0,
+            unchecked = if state.all.is_short() {
+                unchecked - 1
+            } else {
+                0
             };
             if !state.has_one_send_queue() || !state.all.idle.is_empty() {
                 wakers.extend(state.idle_wakers());
@@ -483,9 +484,10 @@ impl FanoutState {
             QueueStatus::Free
         } else {
             self.shed_best_effort(capacity);
-            match self.is_full(capacity) {
-                true => QueueStatus::Full,
-                false => QueueStatus::Free,
+            if self.is_full(capacity) {
+                QueueStatus::Full
+            } else {
+                QueueStatus::Free
             }
         }
     }
@@ -612,9 +614,10 @@ impl FanoutState {
         let at = wall();
         let mut append = |append: &dyn Fn(&mut SendQueue) -> Result<(), PushError>| {
             self.selected.append(append)?;
-            match self.all.needs_messages() {
-                true => append(&mut self.all),
-                false => Ok(()),
+            if self.all.needs_messages() {
+                append(&mut self.all)
+            } else {
+                Ok(())
             }
         };
         if let (Some(encoded), None) = (zero_copy_bytes(message), &self.undelivered) {

@@ -155,7 +155,10 @@ impl FanoutState {
             return Some(NextBatch::End);
         };
         let (messages, next) = self.all.read_history(from, limit, frames);
-        let live = match (reader.cursor).advance(self.all.history.as_ref()?, messages, next) {
+        let live = match reader
+            .cursor
+            .advance(self.all.history.as_ref()?, messages, next)
+        {
             CatchUp::End => return Some(NextBatch::End),
             CatchUp::Behind => None,
             CatchUp::Live => {

@@ -93,7 +93,8 @@ impl SelectedQueues {
 
     /// Returns the number of the queue for `criteria`, and creates the queue if necessary.
     pub(super) fn insert(&mut self, criteria: Arc<Criteria>, segment_len: usize) -> usize {
-        (self.index).insert(criteria, || SendQueue::new(true, segment_len))
+        self.index
+            .insert(criteria, || SendQueue::new(true, segment_len))
     }
 
     /// Removes a queue if it has no subscriptions.
@@ -108,7 +109,8 @@ impl SelectedQueues {
     pub(super) fn select(&mut self, message: &impl Datum) -> usize {
         let index = &self.index;
         index.select(message, &mut self.matching);
-        (self.matching).retain(|number| index.get(*number).is_some_and(|it| it.1.needs_messages()));
+        self.matching
+            .retain(|number| index.get(*number).is_some_and(|it| it.1.needs_messages()));
         self.matching.len()
     }
 

@@ -325,7 +325,11 @@ impl SendQueue {
     /// Discards the open segment if a faulty encoder has truncated it. The truncation has already
     /// caused a panic. Consumers detect the resulting gap.
     fn discard_if_truncated(&mut self) {
-        if (self.open.as_ref()).is_some_and(|open| !open.is_intact(&self.block)) {
+        if self
+            .open
+            .as_ref()
+            .is_some_and(|open| !open.is_intact(&self.block))
+        {
             self.abandon();
         }
     }
@@ -353,9 +357,10 @@ impl SendQueue {
     }
 
     fn push_sealed(&mut self, count: u32, tail: Option<Bytes>) {
-        let head = match self.selected {
-            true => std::mem::take(&mut self.block).freeze(),
-            false => self.block.split().freeze(),
+        let head = if self.selected {
+            std::mem::take(&mut self.block).freeze()
+        } else {
+            self.block.split().freeze()
         };
         self.last_len = head.len();
         if let Some(history) = &mut self.history {

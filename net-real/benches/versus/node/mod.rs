@@ -46,9 +46,10 @@ fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilde
 async fn diskless(bootstrap: Option<&str>) -> Result<Network> {
     let peer = bootstrap.map(str::parse::<PeerAddr>).transpose()?;
     let is_local = |peer: PeerAddr| peer.addresses.iter().all(|it| it.ip().is_loopback());
-    let ip = match peer.is_none_or(is_local) {
-        true => Ipv4Addr::LOCALHOST,
-        false => Ipv4Addr::UNSPECIFIED,
+    let ip = if peer.is_none_or(is_local) {
+        Ipv4Addr::LOCALHOST
+    } else {
+        Ipv4Addr::UNSPECIFIED
     };
     let builder = network((ip, 0).into(), bootstrap)?;
     Ok(builder.build().await?)

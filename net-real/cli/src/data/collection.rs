@@ -36,9 +36,10 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
     let credentials = Credentials::new(arguments.credentials, None)?;
     let name = arguments.name;
     let text = arguments.key;
-    let consistency = match arguments.allow_stale {
-        true => Consistency::Weak,
-        false => Consistency::Strong,
+    let consistency = if arguments.allow_stale {
+        Consistency::Weak
+    } else {
+        Consistency::Strong
     };
     let key = credentials.key();
     observe_members(arguments.observer, key, &name, async |observer| {
@@ -135,9 +136,10 @@ fn row_line(row: &Row, kind: CollectionKind, watch: bool, version: Option<Versio
         ChangeKind::Truncate(len) => ("truncate", vec![("len", len)]),
         _ => ("unknown", vec![]),
     };
-    let mut line = match watch {
-        true => with_version(Line::event(event), version),
-        false => Line::default(),
+    let mut line = if watch {
+        with_version(Line::event(event), version)
+    } else {
+        Line::default()
     };
     for (name, number) in numbers {
         line = line.with(name, Some(number));

@@ -47,7 +47,10 @@ impl ArchiveReader {
                 next => return Ok(next.is_some()),
             }
             let mut line = Vec::new();
-            (input.take(LINE_LEN_MAX).read_until(b'\n', &mut line)).await?;
+            input
+                .take(LINE_LEN_MAX)
+                .read_until(b'\n', &mut line)
+                .await?;
             let marker = serde_json::from_slice(&line);
             let marker = marker.map_err(|_| io::Error::other("it is corrupt, or not a backup"))?;
             self.awaits_end = matches!(marker, Marker::Groups(_));

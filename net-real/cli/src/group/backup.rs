@@ -46,9 +46,10 @@ impl BackupOptions<'_> {
 
 /// Refuses to exchange data with members whose tickets the user has not decided how to verify.
 pub(super) fn check_tickets(target: Target) -> Result<Target, Failure> {
-    match target.has_unchecked_tickets {
-        true => Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned())),
-        false => Ok(target),
+    if target.has_unchecked_tickets {
+        Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()))
+    } else {
+        Ok(target)
     }
 }
 
@@ -94,9 +95,10 @@ pub(super) async fn create(
     options: BackupOptions<'_>,
     except: &[String],
 ) -> Result<bool, Failure> {
-    let shown = match options.is_piped() {
-        true => "standard output".to_owned(),
-        false => options.file.display().to_string(),
+    let shown = if options.is_piped() {
+        "standard output".to_owned()
+    } else {
+        options.file.display().to_string()
     };
     if options.is_piped() && io::IsTerminal::is_terminal(&io::stdout()) {
         let message = "a backup is not written to a terminal; redirect standard output";

@@ -175,7 +175,12 @@ impl Tickets {
             let key = VerifyingKey::from_pem(&pem).map_err(|error| unusable(&error))?;
             let issuers = arguments.ticket_issuer.iter();
             let jwt = issuers.fold(Jwt::with_key(key), Jwt::allow_issuer);
-            validator = Some((arguments.ticket_audience.iter()).fold(jwt, Jwt::allow_audience));
+            validator = Some(
+                arguments
+                    .ticket_audience
+                    .iter()
+                    .fold(jwt, Jwt::allow_audience),
+            );
         }
         let key = arguments.operator_key.or(arguments.operator_key_file);
         Ok(Self {

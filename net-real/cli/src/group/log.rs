@@ -160,7 +160,10 @@ pub(super) fn plan_consumer_group(
 ) -> Result<(Vec<PeerId>, Operation, String), String> {
     let name = &group.name;
     let peer = active_member(group)?;
-    let log = (group.log.as_ref()).ok_or_else(|| format!("group {name} is not a log"))?;
+    let log = group
+        .log
+        .as_ref()
+        .ok_or_else(|| format!("group {name} is not a log"))?;
     let (shown, status) = consumer_group(name, log, wanted)?;
     let subject = format!("consumer group {shown} of log {name}");
     let letters = status.dead_letters;

@@ -138,7 +138,9 @@ async fn commit(
     let committed = network
         .admin()
         .operate(peer, &target.credentials, plan.operation);
-    (committed.await).map_err(|error| Failure::Impossible(explain(peer, &error)))?;
+    committed
+        .await
+        .map_err(|error| Failure::Impossible(explain(peer, &error)))?;
     print_line(outcome)?;
     Ok(true)
 }

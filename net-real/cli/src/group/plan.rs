@@ -270,7 +270,9 @@ fn missing_events(group: &Group, peer: PeerId) -> Option<Range<u64>> {
 /// Returns the member to contact, the operation and its effect for `declare-lost`.
 fn declare_lost(group: &Group) -> Result<(Vec<PeerId>, Operation, String), String> {
     let name = &group.name;
-    let leader = (group.leader).ok_or_else(|| format!("group {name} has no leader"))?;
+    let leader = group
+        .leader
+        .ok_or_else(|| format!("group {name} has no leader"))?;
     let offsets = missing_events(group, leader).ok_or_else(|| {
         format!("the leader of group {name} lacks no events, so the other members can copy them")
     })?;
@@ -326,9 +328,10 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
 
 fn list(peers: &[PeerId]) -> String {
     let peers: Vec<String> = peers.iter().map(PeerId::short).collect();
-    match peers.is_empty() {
-        true => "unknown voters".to_owned(),
-        false => peers.join(", "),
+    if peers.is_empty() {
+        "unknown voters".to_owned()
+    } else {
+        peers.join(", ")
     }
 }
 

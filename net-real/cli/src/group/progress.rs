@@ -29,9 +29,10 @@ impl Progress {
 
     /// Reports that `bytes` bytes have been transferred in total.
     pub(super) fn update(&mut self, bytes: u64) {
-        let (interval, start, end) = match self.is_terminal {
-            true => (UPDATE_INTERVAL, "\r", ""),
-            false => (LOG_INTERVAL, "", "\n"),
+        let (interval, start, end) = if self.is_terminal {
+            (UPDATE_INTERVAL, "\r", "")
+        } else {
+            (LOG_INTERVAL, "", "\n")
         };
         if self.printed_at.elapsed() >= interval {
             self.printed_at = Instant::now();

@@ -57,9 +57,10 @@ pub(super) async fn restore(
     let file = File::open(options.file).await.map_err(failed)?;
     let is_seekable = file.metadata().await.map_err(failed)?.is_file();
     let file = BufReader::with_capacity(BUFFER_LEN, file);
-    match is_seekable {
-        true => restore_file(observer, options, file).await,
-        false => restore_stream(observer, options, file).await,
+    if is_seekable {
+        restore_file(observer, options, file).await
+    } else {
+        restore_stream(observer, options, file).await
     }
 }
 
@@ -196,7 +197,10 @@ async fn restore_stream(
     let mut is_complete = true;
     let mut archive = ArchiveReader::default();
     while !(has_restored && named.is_some())
-        && (archive.has_next(&mut input).await).map_err(|error| unreadable(options, &error))?
+        && archive
+            .has_next(&mut input)
+            .await
+            .map_err(|error| unreadable(options, &error))?
     {
         let backup = Backup::open(&mut input).await.map_err(failed)?;
         let info = backup.info();
@@ -321,11 +325,12 @@ async fn send(
         Step::Skip { is_restored } => {
             let failed = |error| Failure::Impossible(format!("group {name}: {error}"));
             backup.verify().await.map_err(failed)?;
-            match is_restored {
-                true => print_line(&format!(
+            if *is_restored {
+                print_line(&format!(
                     "done: log {name} already has the backup's offsets"
-                ))?,
-                false => eprintln!("error: {}", failed(BackupError::HasMessages.into())),
+                ))?;
+            } else {
+                eprintln!("error: {}", failed(BackupError::HasMessages.into()));
             }
             return Ok(*is_restored);
         }

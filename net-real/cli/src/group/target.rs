@@ -107,9 +107,10 @@ impl Target {
             let message = format!(
                 "no writer of group '{wanted}' has accepted this operator and proved its membership{reasons}"
             );
-            return match is_denied {
-                true => Ok(Err(message)),
-                false => Err(Failure::Impossible(message)),
+            return if is_denied {
+                Ok(Err(message))
+            } else {
+                Err(Failure::Impossible(message))
             };
         };
         for failure in failures {
@@ -146,11 +147,10 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
     }
     let names: BTreeSet<&str> = claims.iter().map(|it| it.name.as_str()).collect();
     let names = Vec::from_iter(names).join(", ");
-    Err(match claims.is_empty() {
-        true => {
-            format!("there is no group '{wanted}': no reachable peer has opened a group. {HINT}")
-        }
-        false => format!("there is no group '{wanted}', only {names}"),
+    Err(if claims.is_empty() {
+        format!("there is no group '{wanted}': no reachable peer has opened a group. {HINT}")
+    } else {
+        format!("there is no group '{wanted}', only {names}")
     })
 }
 

@@ -39,8 +39,9 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
     join_all(groups.map(|group| async move {
         let id = group.id.to_string();
         let mut leases = Leases::default();
+        let has_leader = group.leader.is_some();
         let result = smalti::select! {
-            result = read(observer, &id, group.leader.is_some(), credentials, &mut leases.held) => result,
+            result = read(observer, &id, has_leader, credentials, &mut leases.held) => result,
             () = observer.sleep(TIMEOUT) => Err(Failure::Impossible("timed out".to_owned())),
         };
         match result {

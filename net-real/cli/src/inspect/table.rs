@@ -115,9 +115,10 @@ fn peer_row(peer: &Peer) -> [String; 6] {
         peer.id.short(),
         address,
         peer.rtt_us.map_or_else(|| "-".to_owned(), milliseconds),
-        match peer.answers {
-            true => human_duration(Duration::from_millis(peer.uptime_ms)),
-            false => "down".to_owned(),
+        if peer.answers {
+            human_duration(Duration::from_millis(peer.uptime_ms))
+        } else {
+            "down".to_owned()
         },
         list(&peer.tags),
         list(&peer.streams),

@@ -82,9 +82,10 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
     for (effect, groups) in effects.into_iter().rev() {
         parts.push(format!("{effect} {}", counted("group", groups)));
     }
-    let remedy = match affected.iter().any(|it| it.missing.is_some()) {
-        true => Unavailable::QuorumLost(down.iter().copied().collect()).remedy(),
-        false => "restart, reconnect or replace the affected nodes",
+    let remedy = if affected.iter().any(|it| it.missing.is_some()) {
+        Unavailable::QuorumLost(down.iter().copied().collect()).remedy()
+    } else {
+        "restart, reconnect or replace the affected nodes"
     };
     Some(format!("{}; {remedy}", parts.join("; ")))
 }

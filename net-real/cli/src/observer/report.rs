@@ -299,7 +299,9 @@ impl Report {
             addresses: entry.addresses().to_vec(),
             relayed: path_to(network, *entry.id()) == Some(PeerPath::Relayed),
             tags: entry.tags().iter().map(|tag| names.tag(tag)).collect(),
-            streams: (entry.streams().keys())
+            streams: entry
+                .streams()
+                .keys()
                 .map(|stream| names.stream(stream))
                 .collect(),
             rtt_us: catalog.rtt(entry.id()).map(micros),
@@ -325,7 +327,9 @@ impl Report {
             .for_each(|it| it.detect_lost_quorum(answer));
         // The consumers of a log or of a group's outputs report the group as a stream.
         let is_group = |name: &str| report.groups.iter().any(|it| it.name == name);
-        (report.streams).retain(|it| !it.producers.is_empty() || !is_group(&it.name));
+        report
+            .streams
+            .retain(|it| !it.producers.is_empty() || !is_group(&it.name));
         report.remove_replaced();
         // Discovery forgets a failed node, but its groups still depend on it.
         let voters = report.groups.iter().flat_map(|it| it.voters.clone());

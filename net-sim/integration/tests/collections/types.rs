@@ -271,9 +271,10 @@ fn two_versions_share_map_during_rolling_upgrade() {
                 let board = board.clone();
                 async move {
                     board.raised[host].set(0);
-                    match board.are_new[host].get() {
-                        true => trade::<after::Price>(network, host, board).await,
-                        false => trade::<before::Price>(network, host, board).await,
+                    if board.are_new[host].get() {
+                        trade::<after::Price>(network, host, board).await
+                    } else {
+                        trade::<before::Price>(network, host, board).await
                     }
                 }
             },

@@ -179,14 +179,17 @@ fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
 fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
     for has_history in [false, true] {
         Simulation::new(1)
-            .service("api", move |network| match has_history {
-                true => flood(
-                    network
-                        .streams()
-                        .producer()
-                        .with_history(Retention::default().max_messages(800)),
-                ),
-                false => flood(network.streams().producer()),
+            .service("api", move |network| {
+                if has_history {
+                    flood(
+                        network
+                            .streams()
+                            .producer()
+                            .with_history(Retention::default().max_messages(800)),
+                    )
+                } else {
+                    flood(network.streams().producer())
+                }
             })
             .host("gateway", move |network| async move {
                 let mut stuck = slow_consumer(&network)?;
@@ -222,7 +225,7 @@ fn a_slow_consumer_that_shares_a_subscription_misses_nothing_if_lagging_is_allow
         Simulation::new(1)
             .duration(120 * SECOND)
             .service("api", move |network| {
-                flood((network.streams().producer()).disconnect_lagging(false))
+                flood(network.streams().producer().disconnect_lagging(false))
             })
             .host("gateway", move |network| async move {
                 let mut slow = slow_consumer(&network)?;

@@ -216,9 +216,10 @@ async fn perform(
 ) -> AppResult {
     let observed = |name: &'static str| until(move || shared.borrow().seen.contains(name));
     let group = shared.borrow().prices.ok_or("no group")?;
-    let credentials = match party.has_group_key {
-        true => party.config().credentials(PRICES, group),
-        false => GroupCredentials::new(group),
+    let credentials = if party.has_group_key {
+        party.config().credentials(PRICES, group)
+    } else {
+        GroupCredentials::new(group)
     };
     let backup = async |node| -> AppResult {
         network

@@ -75,9 +75,10 @@ fn fails_late(seed: u64) -> Simulation {
         for number in 0..8 {
             operation_enabled(format_args!("count to {number}"));
         }
-        match operation_enabled("withdraw") && seed > 2 {
-            true => Err("overdrawn".into()),
-            false => Ok(()),
+        if operation_enabled("withdraw") && seed > 2 {
+            Err("overdrawn".into())
+        } else {
+            Ok(())
         }
     })
 }
@@ -297,9 +298,12 @@ fn a_failure_that_does_not_replay_is_reported_as_nondeterministic() {
     let has_run = Arc::new(AtomicBool::new(false));
     let fails_once = |seed| {
         let has_run = has_run.clone();
-        Simulation::new(seed).client("a", move || match has_run.swap(true, Ordering::Relaxed) {
-            true => std::future::ready(Ok(())),
-            false => std::future::ready(Err("only once".into())),
+        Simulation::new(seed).client("a", move || {
+            if has_run.swap(true, Ordering::Relaxed) {
+                std::future::ready(Ok(()))
+            } else {
+                std::future::ready(Err("only once".into()))
+            }
         })
     };
     let report = Output::new().check(&[("SMALTI_JOBS", "1")], fails_once);

@@ -34,9 +34,10 @@ pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str
         addresses.sort_by_key(|address| *address != own);
     }
     if let Some(replica) = &state.host(boot.node).replica {
-        let ttl = match addresses.is_empty() && !replica.settings.shares_dns_cache {
-            true => replica.settings.dns_cache.min(NEGATIVE_TTL),
-            false => replica.settings.dns_cache,
+        let ttl = if addresses.is_empty() && !replica.settings.shares_dns_cache {
+            replica.settings.dns_cache.min(NEGATIVE_TTL)
+        } else {
+            replica.settings.dns_cache
         };
         let answer = Answer {
             expires: now + ttl,
@@ -50,9 +51,10 @@ pub(in crate::cluster) fn resolve(state: &mut RunState, boot: BootId, name: &str
 
 fn cache_of(state: &mut RunState, node: NodeIndex) -> Option<&mut BTreeMap<String, Answer>> {
     let settings = state.host(node).replica.as_ref()?.settings.clone();
-    Some(match settings.shares_dns_cache {
-        true => &mut state.fleets.get_mut(&settings.name)?.dns_cache,
-        false => &mut state.replica_mut(node).process.dns_cache,
+    Some(if settings.shares_dns_cache {
+        &mut state.fleets.get_mut(&settings.name)?.dns_cache
+    } else {
+        &mut state.replica_mut(node).process.dns_cache
     })
 }
 

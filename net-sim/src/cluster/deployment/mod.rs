@@ -290,7 +290,10 @@ impl Simulation {
         self.uses_local_discovery |= deployment.bootstrap.is_empty();
         let deployment = Rc::new(deployment);
         let network = self.network;
-        (self.deployments.borrow_mut().entry(network)).or_insert_with(|| deployment.clone());
+        self.deployments
+            .borrow_mut()
+            .entry(network)
+            .or_insert_with(|| deployment.clone());
         for ordinal in 0..settings.max_hosts {
             let node = NodeIndex(self.hosts.len() as u32);
             let deployment = deployment.clone();

@@ -459,9 +459,10 @@ impl Orchestrator {
             Some((state.host(*node).name.to_string(), reason))
         };
         let replicas: Vec<_> = nodes.iter().filter_map(failure).collect();
-        match replicas.is_empty() {
-            true => Ok(()),
-            false => Err(NotReady { replicas }),
+        if replicas.is_empty() {
+            Ok(())
+        } else {
+            Err(NotReady { replicas })
         }
     }
 

@@ -100,9 +100,12 @@ impl Replica {
     /// # }
     /// ```
     pub fn set_ready(&self, is_ready: bool) {
-        self.with_process(|process| match is_ready {
-            true => process.closed_gates.remove(&self.gate),
-            false => process.closed_gates.insert(self.gate),
+        self.with_process(|process| {
+            if is_ready {
+                process.closed_gates.remove(&self.gate)
+            } else {
+                process.closed_gates.insert(self.gate)
+            }
         });
     }
 

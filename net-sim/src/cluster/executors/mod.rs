@@ -91,9 +91,10 @@ impl Executors {
                 }),
             }
         };
-        *executor = Some(match self.uses_turmoil {
-            true => Box::new(TurmoilExecutor::new(boot)),
-            false => Box::new(OnDemandExecutor::new(boot)),
+        *executor = Some(if self.uses_turmoil {
+            Box::new(TurmoilExecutor::new(boot))
+        } else {
+            Box::new(OnDemandExecutor::new(boot))
         });
     }
 
@@ -132,9 +133,10 @@ impl Executors {
     /// time until the next fault. The step lasts for the shorter of the two. With turmoil, every
     /// step has the same length as the first.
     pub(super) fn step(&mut self, stride: Duration, next_fault: Duration) -> Duration {
-        let duration = match self.uses_turmoil {
-            true => *self.tick.get_or_insert(stride),
-            false => stride.min(next_fault),
+        let duration = if self.uses_turmoil {
+            *self.tick.get_or_insert(stride)
+        } else {
+            stride.min(next_fault)
         };
         for (node, (_, executor)) in (0..).map(NodeIndex).zip(&mut self.hosts) {
             let Some(executor) = executor else { continue };

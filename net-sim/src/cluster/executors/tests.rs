@@ -62,9 +62,10 @@ fn idle_host_runs_when_the_script_wakes_one_of_its_tasks() {
                     let notified = notified.clone();
                     let waits = async move { notified.notified().await };
                     async move {
-                        match is_task {
-                            true => tokio::spawn(waits).await?,
-                            false => waits.await,
+                        if is_task {
+                            tokio::spawn(waits).await?;
+                        } else {
+                            waits.await;
                         }
                         Ok(())
                     }

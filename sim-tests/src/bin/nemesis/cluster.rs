@@ -328,9 +328,10 @@ impl<'a> ProcessCluster<'a> {
 
     /// Pauses or resumes nodes.
     pub(crate) fn pause(&mut self, numbers: &[u32], is_paused: bool) -> Result<(), Failure> {
-        let (description, signal) = match is_paused {
-            true => ("pause", "STOP"),
-            false => ("continue", "CONT"),
+        let (description, signal) = if is_paused {
+            ("pause", "STOP")
+        } else {
+            ("continue", "CONT")
         };
         self.fault(format!("{description} {numbers:?}"));
         for number in numbers {
@@ -402,9 +403,10 @@ impl<'a> ProcessCluster<'a> {
         if !self.wait_until(limit, |it| !it.violations.is_empty() || is_reached(it))? {
             self.fail(format!("timed out after {limit:?} waiting until {goal}"));
         }
-        match self.violations.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::Violation),
+        if self.violations.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::Violation)
         }
     }
 

@@ -168,9 +168,10 @@ fn config_for(theme: Theme, voters: u32, rng: &mut ChaCha8Rng) -> Config {
         Theme::Rollback => MILLION,
         _ => 700_000,
     };
-    config.storage = match chance(rng, durable_ppm) {
-        true => Storage::Durable,
-        false => Storage::InMemory,
+    config.storage = if chance(rng, durable_ppm) {
+        Storage::Durable
+    } else {
+        Storage::InMemory
     };
     if chance(rng, 400_000) || (theme == Theme::CatchUp && chance(rng, 500_000)) {
         config.snapshot_interval = 1 + below(rng, 8);

@@ -60,7 +60,10 @@ impl CellWorkload {
         let epoch = self.run.epoch();
         let result = match run.roll(2) {
             0 => cell.write(id).await.map(Some),
-            _ => (cell.compare_exchange(cell.get(), Some(id)).await).map(Result::ok),
+            _ => cell
+                .compare_exchange(cell.get(), Some(id))
+                .await
+                .map(Result::ok),
         };
         match result {
             Ok(Some(swapped)) => {
@@ -161,9 +164,10 @@ impl Workload for CellWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        match is_server(&replica) {
-            true => serve(&replica, self.operate(&network, &replica)).await,
-            false => Ok(()),
+        if is_server(&replica) {
+            serve(&replica, self.operate(&network, &replica)).await
+        } else {
+            Ok(())
         }
     }
 

@@ -275,9 +275,10 @@ impl Workload for ClientWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        match is_server(&replica) {
-            true => serve(&replica, self.server(&network, &replica)).await,
-            false => serve(&replica, self.reader(&network)).await,
+        if is_server(&replica) {
+            serve(&replica, self.server(&network, &replica)).await
+        } else {
+            serve(&replica, self.reader(&network)).await
         }
     }
 
@@ -300,7 +301,7 @@ impl Workload for ClientWorkload {
     async fn check(&self, control: &Control) -> AppResult {
         let began = control.elapsed();
         let has_written = || self.written_at.get() > began;
-        (self.run)
+        self.run
             .eventually(control, "the client writes", has_written, || ())
             .await?;
         let reasons = self.reasons.borrow();

@@ -231,9 +231,10 @@ impl DynamicWorkload {
     }
 
     async fn use_map(&self, server: &ServerProcess<'_>, group: &Rc<DynamicGroup>, gates: bool) {
-        let map = match gates {
-            true => opening(server.replica, self.open(server, group)).await,
-            false => self.open(server, group).await,
+        let map = if gates {
+            opening(server.replica, self.open(server, group)).await
+        } else {
+            self.open(server, group).await
         };
         let _user = MapUser::new(group, server.host);
         while let Some(map) = map.as_ref().filter(|it| it.status().stopped.is_none()) {

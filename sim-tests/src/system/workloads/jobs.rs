@@ -83,11 +83,12 @@ impl Jobs {
 
     pub(super) fn builder<A>(&self, log: &Log<LogMessage, A>) -> ConsumerGroupBuilder<LogMessage> {
         let builder = log.consumer_group(WORKERS);
-        match self.run.setup.has_shipped_settings {
-            true => builder,
-            false => builder
+        if self.run.setup.has_shipped_settings {
+            builder
+        } else {
+            builder
                 .with_ack_timeout(ACK_TIMEOUT)
-                .with_max_deliveries(DELIVERIES_MAX),
+                .with_max_deliveries(DELIVERIES_MAX)
         }
     }
 
@@ -120,9 +121,10 @@ impl Jobs {
 
     /// Returns the number of deliveries after which a message becomes a dead letter.
     fn attempts_max(&self) -> u32 {
-        match self.run.setup.has_shipped_settings {
-            true => DELIVERIES_MAX_DEFAULT,
-            false => DELIVERIES_MAX,
+        if self.run.setup.has_shipped_settings {
+            DELIVERIES_MAX_DEFAULT
+        } else {
+            DELIVERIES_MAX
         }
     }
 

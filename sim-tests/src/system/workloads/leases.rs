@@ -184,9 +184,10 @@ impl Workload for LeaseWorkload {
         let setup = &self.run.setup;
         let builder = || {
             let builder = Leases::builder(&network, LEASES).with_config(setup.collection_config());
-            match setup.has_shipped_settings {
-                true => builder,
-                false => builder.with_time_to_live(TTL),
+            if setup.has_shipped_settings {
+                builder
+            } else {
+                builder.with_time_to_live(TTL)
             }
         };
         serve(&replica, async {

@@ -410,7 +410,9 @@ impl MapWorkload {
                     replaced_at.is_some_and(exceeds) || cache == expected,
                     "a watch has {cache:?} instead of {expected:?} at {target:?}"
                 );
-                (self.caught_up.borrow_mut()).extend(is_final.then(|| name.to_owned()));
+                self.caught_up
+                    .borrow_mut()
+                    .extend(is_final.then(|| name.to_owned()));
             }
         }
     }

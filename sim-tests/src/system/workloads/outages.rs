@@ -127,7 +127,9 @@ impl Workload for OutageWorkload {
             let limit = if server == largest { 24 } else { 2 };
             (server.clone(), 1 + run.roll(limit) as u32)
         };
-        let workers = (self.workers).get_or_init(|| servers.iter().map(choose).collect());
+        let workers = self
+            .workers
+            .get_or_init(|| servers.iter().map(choose).collect());
         let jobs = (workers.values().sum::<u32>() * self.jobs_per_worker) as usize;
         control.wait_until(|| self.is_prepared()).await;
 

@@ -94,15 +94,15 @@ impl OwnershipWorkload {
                 match run.roll(5) {
                     0 => {
                         self.use_map::<u32>(network, replica, users, Variant::OtherType)
-                            .await
+                            .await;
                     }
                     1 => {
                         self.use_map::<u64>(network, replica, users, Variant::ThreeVoters)
-                            .await
+                            .await;
                     }
                     _ => {
                         self.use_map::<u64>(network, replica, users, Variant::Usual)
-                            .await
+                            .await;
                     }
                 }
             };
@@ -125,7 +125,11 @@ impl OwnershipWorkload {
     ) {
         let run = &self.0;
         let id = self.0.unique();
-        let is_contended = (users.current.borrow().values()).any(|it| it.variant != variant);
+        let is_contended = users
+            .current
+            .borrow()
+            .values()
+            .any(|it| it.variant != variant);
         let foreign_requests = users.foreign_requests(variant);
         users.requests.borrow_mut()[variant as usize] += 1;
         let is_running = None;

@@ -142,9 +142,18 @@ impl SpaceWorkload {
             });
             let value = Bytes::from(vec![1; len as usize]);
             let map = &handles.maps[run.roll(self.maps) as usize];
-            let written: Result<(), smalti_core::Error> = match run.roll(100) < self.log_percent {
-                true => (handles.journal.append(value).await.map(drop)).map_err(Into::into),
-                false => (map.insert(run.unique(), value).await.map(drop)).map_err(Into::into),
+            let written: Result<(), smalti_core::Error> = if run.roll(100) < self.log_percent {
+                handles
+                    .journal
+                    .append(value)
+                    .await
+                    .map(drop)
+                    .map_err(Into::into)
+            } else {
+                map.insert(run.unique(), value)
+                    .await
+                    .map(drop)
+                    .map_err(Into::into)
             };
             match written {
                 Ok(()) if stage < SpaceStage::Removing => continue,
@@ -220,7 +229,9 @@ impl SpaceWorkload {
                 }
                 // Another server may have deleted the consumer group already.
                 let _ = journal.delete_consumer_group(WORKERS).await;
-                (journal.set_retention(Retention::default().max_messages(1))).await?;
+                journal
+                    .set_retention(Retention::default().max_messages(1))
+                    .await?;
                 Ok::<_, smalti_core::Error>(())
             };
             match removed.await {
@@ -261,7 +272,10 @@ impl SpaceWorkload {
         let map = builder.with_config(config).reader().await?;
         loop {
             let groups = network.metrics().read().groups;
-            if (groups.iter()).any(|it| it.unavailable == Some(Unavailable::DiskFull)) {
+            if groups
+                .iter()
+                .any(|it| it.unavailable == Some(Unavailable::DiskFull))
+            {
                 reached(DOWNLOAD_POSTPONED);
             }
             self.has_copy.set(map.status().is_online);
@@ -274,9 +288,12 @@ impl Workload for SpaceWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        let capacity = || match is_server(&replica) || self.stage.get() == SpaceStage::Removed {
-            true => self.capacity,
-            false => self.capacity / 8,
+        let capacity = || {
+            if is_server(&replica) || self.stage.get() == SpaceStage::Removed {
+                self.capacity
+            } else {
+                self.capacity / 8
+            }
         };
         let work = async {
             if !is_server(&replica) {
@@ -327,14 +344,16 @@ impl Workload for SpaceWorkload {
         }
         self.stage.set(SpaceStage::Removing);
         let is_removed = || stage() == SpaceStage::Removed;
-        (run.eventually(control, "data is removed", is_removed, stage)).await?;
+        run.eventually(control, "data is removed", is_removed, stage)
+            .await?;
         let has_refilled = || self.has_refilled();
-        (run.eventually(control, "writes resume", has_refilled, || {
+        run.eventually(control, "writes resume", has_refilled, || {
             self.refilled.get()
-        }))
+        })
         .await?;
         run.every_server_writes(control, WRITES).await?;
         let has_copy = || self.has_copy.get();
-        (run.eventually(control, "the reader has a copy", has_copy, stage)).await
+        run.eventually(control, "the reader has a copy", has_copy, stage)
+            .await
     }
 }

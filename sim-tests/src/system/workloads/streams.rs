@@ -233,9 +233,10 @@ impl Workload for StreamWorkload {
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
         let host = replica.name();
         let produce = async {
-            match is_server(&replica) {
-                true => self.produce(&network, host).await,
-                false => std::future::pending().await,
+            if is_server(&replica) {
+                self.produce(&network, host).await
+            } else {
+                std::future::pending().await
             }
         };
         serve(&replica, async {

@@ -111,8 +111,9 @@ impl WorkerWorkload {
                     it.idle_since = None;
                 });
                 let is_sick = is_first && self.has_sick_node;
-                let (good, bad): (Vec<_>, Vec<_>) =
-                    (batch.into_iter()).partition(|it| self.begin(host, it) && !is_sick);
+                let (good, bad): (Vec<_>, Vec<_>) = batch
+                    .into_iter()
+                    .partition(|it| self.begin(host, it) && !is_sick);
                 if !good.is_empty() {
                     sleep(self.length).await;
                 }
@@ -122,9 +123,10 @@ impl WorkerWorkload {
                     Ok::<_, LogError>(())
                 };
                 let retry = try_join_all(bad.iter().map(|it| self.retry(it)));
-                match self.acks_first {
-                    true => (acknowledge.await?, drop(retry.await?)),
-                    false => (drop(retry.await?), acknowledge.await?),
+                if self.acks_first {
+                    (acknowledge.await?, drop(retry.await?))
+                } else {
+                    (drop(retry.await?), acknowledge.await?)
                 };
             }
         });
@@ -156,7 +158,8 @@ impl WorkerWorkload {
             sleep(POLL_INTERVAL).await;
         }
         let letters = retrying(async || log.list_dead_letters(GROUP).await).await?;
-        (self.dead_letters).replace(Some(letters.iter().map(|it| it.offset).collect()));
+        self.dead_letters
+            .replace(Some(letters.iter().map(|it| it.offset).collect()));
         std::future::pending().await
     }
 
@@ -245,15 +248,12 @@ impl Workload for WorkerWorkload {
         let builder =
             || Log::builder(&network, LOG).with_config(self.run.setup.collection_config());
         let node = async {
-            match is_server(&replica) {
-                true => {
-                    self.node(replica.name(), &builder().online_writer().await?)
-                        .await
-                }
-                false => {
-                    let log = self.run.client(async || builder().client().await).await?;
-                    self.node(replica.name(), &log).await
-                }
+            if is_server(&replica) {
+                self.node(replica.name(), &builder().online_writer().await?)
+                    .await
+            } else {
+                let log = self.run.client(async || builder().client().await).await?;
+                self.node(replica.name(), &log).await
             }
         };
         serve(&replica, node).await

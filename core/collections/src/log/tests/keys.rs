@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn waiting_messages_are_not_pending() {
     let mut log = TestLog::new(None);
-    let (worker, max_pending) = (log.join(0), Some(2));
+    let worker = log.join(0);
+    let max_pending = Some(2);
     log.configure(ConsumerSettings {
         max_pending,
         ..ConsumerSettings::default()
@@ -23,7 +24,8 @@ fn waiting_messages_are_not_pending() {
 #[test]
 fn discarding_a_key_includes_its_backlog_but_no_later_message() {
     let mut log = TestLog::new(None);
-    let (worker, max_pending) = (log.join(0), Some(1));
+    let worker = log.join(0);
+    let max_pending = Some(1);
     log.configure(ConsumerSettings {
         max_pending,
         ..ConsumerSettings::default()
@@ -76,9 +78,9 @@ fn the_keys_of_a_backlog_are_read_from_its_messages() {
     while log.status().lag > 0 {
         assert!(log.status().pending <= 2);
         let batch = log.recv(worker, 9);
-        batches.extend(
-            (!batch.is_empty()).then(|| Vec::from_iter(batch.iter().map(|it| it.claimed.offset))),
-        );
+        if !batch.is_empty() {
+            batches.push(Vec::from_iter(batch.iter().map(|it| it.claimed.offset)));
+        }
         batch.into_iter().for_each(|it| log.ack(it));
     }
     assert_eq!(batches, [[0, 1], [2, 4], [3, 5]]);

@@ -112,7 +112,11 @@ impl Client {
         self.drain();
         loop {
             let timeout = self.machine.poll_timeout().map_or(end, |(at, _)| at);
-            self.now = (self.replies.values().copied()).fold(timeout.min(end), Instant::min);
+            self.now = self
+                .replies
+                .values()
+                .copied()
+                .fold(timeout.min(end), Instant::min);
             if let Some((&peer, _)) = self.replies.iter().find(|(_, at)| **at <= self.now) {
                 self.reply(peer);
             } else if timeout <= self.now && self.machine.poll_timeout().is_some() {

@@ -121,7 +121,10 @@ impl EffectsState {
     /// Encodes the parts that a backup contains.
     pub(crate) fn encode(&self) -> Bytes {
         // Safety: without its timers, a member would emit other events at the same offsets.
-        let timers = (self.timers.iter()).filter(|_| !smalti_base::mutant!(SnapshotOmitsTimers));
+        let timers = self
+            .timers
+            .iter()
+            .filter(|_| !smalti_base::mutant!(SnapshotOmitsTimers));
         let stored = StoredEffects {
             elapsed: self.elapsed,
             timers: timers.map(|(id, at)| (*id, *at)).collect(),

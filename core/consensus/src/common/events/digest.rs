@@ -12,9 +12,10 @@ impl EventDigest {
     /// Returns the digest after one more event. See [`BatchDigests::is_opaque`].
     #[must_use]
     pub fn extended(self, event: &[u8], is_opaque: bool) -> Self {
-        let fingerprint = match is_opaque {
-            true => hash::of_bytes(event),
-            false => event_fingerprint(event),
+        let fingerprint = if is_opaque {
+            hash::of_bytes(event)
+        } else {
+            event_fingerprint(event)
         };
         Self(hash::combine(self.0, fingerprint))
     }

@@ -81,9 +81,10 @@ pub(crate) struct CatchUp {
 
 /// Returns the number of downloaded bytes above which they are written to the store.
 pub(crate) const fn download_buffer_len(ctx: &Context) -> u64 {
-    match ctx.disk.is_persistent() {
-        true => ctx.config.inline_bytes_max,
-        false => u64::MAX,
+    if ctx.disk.is_persistent() {
+        ctx.config.inline_bytes_max
+    } else {
+        u64::MAX
     }
 }
 
@@ -116,7 +117,9 @@ impl CatchUp {
         // Treat the entries as compacted on every source.
         for (source, _) in sources {
             let first_retained = gap.target.next();
-            (catch_up.sources).record_bounds(source.peer, first_retained, gap.target);
+            catch_up
+                .sources
+                .record_bounds(source.peer, first_retained, gap.target);
         }
         catch_up.pump(now);
         catch_up

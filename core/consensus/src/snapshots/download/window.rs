@@ -38,9 +38,10 @@ impl RequestWindow {
     pub(super) fn record(&mut self, len: usize, latency: Duration) {
         self.response_len = len.max(self.response_len / 8 * 7);
         self.latency_min = self.latency_min.min(latency);
-        self.len = match latency < self.latency_min.saturating_mul(2) {
-            true => (self.len + len).min(WINDOW_MAX),
-            false => self.len.saturating_sub(len / 2).max(WINDOW_MIN),
+        self.len = if latency < self.latency_min.saturating_mul(2) {
+            (self.len + len).min(WINDOW_MAX)
+        } else {
+            self.len.saturating_sub(len / 2).max(WINDOW_MIN)
         };
     }
 }

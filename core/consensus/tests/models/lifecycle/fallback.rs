@@ -119,9 +119,10 @@ impl Fallback {
         }
         if node.phase == FallbackPhase::FallenBack {
             steps.fair(("withdraw", i, i), |next| next[i].accepted = 0);
-            let has_quorum = match self.requires_all {
-                true => node.accepted & list == list,
-                false => is_majority(node.accepted, list),
+            let has_quorum = if self.requires_all {
+                node.accepted & list == list
+            } else {
+                is_majority(node.accepted, list)
             };
             if has_quorum {
                 steps.fair(("create", i, i), |next| {

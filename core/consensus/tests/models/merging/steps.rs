@@ -269,7 +269,9 @@ impl Merging {
                     point = 0;
                 }
                 let seal = Some(seal);
-                options.extend(may_take.then_some(SwitchOption { into, point, seal }));
+                if may_take {
+                    options.push(SwitchOption { into, point, seal });
+                }
             }
         }
         if !state.has_majority(generation) {

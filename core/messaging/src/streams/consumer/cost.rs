@@ -45,7 +45,9 @@ impl CostComponent {
 impl Cost {
     /// Returns whether the cost includes a known round-trip time.
     pub(super) fn is_measured(&self) -> bool {
-        (self.0.iter()).any(|part| matches!(part, CostComponent::Rtt(Some(_))))
+        self.0
+            .iter()
+            .any(|part| matches!(part, CostComponent::Rtt(Some(_))))
     }
 
     /// Compares two costs without a margin, for choices that do not require a switch.

@@ -457,9 +457,10 @@ impl ConsumerMachine {
     /// costs traffic, so the set is empty unless a spare producer could replace a failed one.
     #[must_use]
     pub fn watched(&self) -> BTreeSet<PeerId> {
-        match self.producers.len() > self.max_producers() {
-            true => self.attempts.values().copied().collect(),
-            false => BTreeSet::new(),
+        if self.producers.len() > self.max_producers() {
+            self.attempts.values().copied().collect()
+        } else {
+            BTreeSet::new()
         }
     }
 
@@ -650,7 +651,9 @@ impl ConsumerMachine {
         let standby = self.standby.iter().filter(|it| !self.suspects.contains(it));
         let best = *standby.min_by(|one, other| self.prefer(one, other))?;
         let cost = |peer| self.producers.get(&peer).map(|producer| &producer.cost);
-        (cost(best)?.is_clearly_below(cost(worst)?)).then_some((best, worst))
+        cost(best)?
+            .is_clearly_below(cost(worst)?)
+            .then_some((best, worst))
     }
 
     fn is_connecting(&self) -> bool {
@@ -1057,7 +1060,8 @@ impl smalti_base::Machine for ConsumerMachine {
             }
         }
         let expired = self.unanswered.iter().filter(|(_, until)| **until <= now);
-        (self.outputs).extend(expired.map(|(peer, _)| Output::Changed(*peer)));
+        self.outputs
+            .extend(expired.map(|(peer, _)| Output::Changed(*peer)));
         self.unanswered.retain(|_, until| *until > now);
         if self.review_at.is_some_and(|at| at <= now) {
             self.review_at = Some(now + REVIEW_INTERVAL);
@@ -1101,7 +1105,8 @@ impl smalti_base::Machine for ConsumerMachine {
             "memory is bounded"
         );
         assert!(
-            (self.producers.values())
+            self.producers
+                .values()
                 .all(|it| it.listed || it.link.as_ref().is_some_and(ProducerLink::may_deliver)),
             "an unlisted producer is retained only while it can deliver messages"
         );

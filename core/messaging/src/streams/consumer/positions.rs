@@ -40,8 +40,10 @@ impl ConsumerMachine {
         if self.positions.len() > POSITIONS_MAX {
             // Evict the least recently used position. If that producer returns, its retained
             // messages may be delivered again.
-            let evictable =
-                (self.positions.iter()).filter(|(peer, _)| !self.producers.contains_key(peer));
+            let evictable = self
+                .positions
+                .iter()
+                .filter(|(peer, _)| !self.producers.contains_key(peer));
             let evicted = evictable.min_by_key(|(_, (_, recency))| *recency);
             if let Some(evicted) = evicted.map(|(peer, _)| *peer) {
                 self.positions.remove(&evicted);

@@ -436,7 +436,9 @@ fn subscribed_and_lagged(missing: u64) -> Vec<Output> {
     let peer = peer(1);
     let messages = missing;
     let mut reported = vec![Output::Event(Event::Subscribed { peer })];
-    reported.extend((missing > 0).then_some(Output::Event(Event::Lagged { peer, messages })));
+    if missing > 0 {
+        reported.push(Output::Event(Event::Lagged { peer, messages }));
+    }
     reported
 }
 

@@ -25,7 +25,8 @@ struct KeyHash(u64);
 impl KeyHash {
     fn of_path(path: &[Box<str>]) -> Self {
         let add = |hash: Self, part: &str| hash.add(part.as_bytes()).add(b".");
-        (path.iter()).fold(Self(0xcbf2_9ce4_8422_2325), |hash, part| add(hash, part))
+        path.iter()
+            .fold(Self(0xcbf2_9ce4_8422_2325), |hash, part| add(hash, part))
     }
 
     fn add(mut self, bytes: &[u8]) -> Self {
@@ -202,11 +203,16 @@ impl<T> CriteriaIndex<T> {
                     .map(|key| vec![key]),
                 Step::Not => stack.pop().and(None),
                 // Either operand suffices. The less common one causes fewer evaluations.
-                Step::And => (stack.pop()?.into_iter().chain(stack.pop()?))
+                Step::And => stack
+                    .pop()?
+                    .into_iter()
+                    .chain(stack.pop()?)
                     .min_by_key(|keys| keys.iter().map(load).sum::<usize>()),
                 Step::Or if mutant!(self, AlternativeNotIndexed) => stack.pop()?.or(stack.pop()?),
                 // Safety: a message can satisfy either operand alone, so both require keys.
-                Step::Or => (stack.pop()?.zip(stack.pop()?))
+                Step::Or => stack
+                    .pop()?
+                    .zip(stack.pop()?)
                     .map(|(one, other)| one.into_iter().chain(other).collect()),
             };
             stack.push(keys);

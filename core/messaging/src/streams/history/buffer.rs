@@ -185,10 +185,14 @@ impl Buffer {
         let is_short = new.head.len() <= SHORT_LEN && new.tail.is_none();
         let short = last - self.short..last;
         let continues = is_short
-            && (self.segments.range(short.clone()).next()).is_some_and(|first| {
-                self.segments[last - 1].end() == new.first
-                    && new.at().since(first.at()) < SEGMENT_SPAN
-            });
+            && self
+                .segments
+                .range(short.clone())
+                .next()
+                .is_some_and(|first| {
+                    self.segments[last - 1].end() == new.first
+                        && new.at().since(first.at()) < SEGMENT_SPAN
+                });
         if !continues {
             self.merge(short);
             self.short = usize::from(is_short);
@@ -232,13 +236,18 @@ impl Buffer {
     fn evict(&mut self, now: WallTime) {
         while let Some(front) = self.segments.front()
             && self.bytes - front.cost() >= self.retained_min
-            && (self.fold.as_ref()).is_none_or(|fold| front.end() <= fold.next)
+            && self
+                .fold
+                .as_ref()
+                .is_none_or(|fold| front.end() <= fold.next)
             && !self.is_within(front, self.messages, self.bytes, now)
         {
             self.messages -= u64::from(front.count);
             self.bytes -= front.cost();
             let evicted = self.segments.pop_front();
-            self.free = (evicted.and_then(RetainedSegment::into_block)).or(self.free.take());
+            self.free = evicted
+                .and_then(RetainedSegment::into_block)
+                .or(self.free.take());
         }
         self.short = self.short.min(self.segments.len());
     }
@@ -367,7 +376,9 @@ impl Buffer {
     /// Returns whether no message from sequence number `next` on has been evicted.
     #[must_use]
     pub fn has_from(&self, next: u64) -> bool {
-        (self.segments.front()).is_none_or(|front| front.first <= next)
+        self.segments
+            .front()
+            .is_none_or(|front| front.first <= next)
     }
 
     /// Returns whether the buffer contains sequence number `next` or a later one.

@@ -69,7 +69,9 @@ impl Replay {
             filter.skip_to(end, &mut out);
             filter.report(true, &mut out);
         }
-        frames.extend((!out.is_empty()).then(|| out.freeze()));
+        if !out.is_empty() {
+            frames.push(out.freeze());
+        }
         messages
     }
 }

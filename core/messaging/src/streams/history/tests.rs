@@ -72,16 +72,19 @@ fn observe(frames: Vec<Bytes>, next: u64, has_criteria: bool) -> Vec<Observed> {
             ),
             Some((_, other)) => panic!("a replay contains no {other:?}"),
             None => {
-                let mut segment = match has_criteria {
-                    true => Segment::parse_selected(frame).unwrap(),
-                    false => Segment::parse(frame).unwrap(),
+                let mut segment = if has_criteria {
+                    Segment::parse_selected(frame).unwrap()
+                } else {
+                    Segment::parse(frame).unwrap()
                 };
                 let missing = progress.advance_over(&segment).unwrap();
                 let messages = std::iter::from_fn(|| segment.take()).map(|(n, _)| n);
                 (missing, Some(Observed::Messages(messages.collect())))
             }
         };
-        observed.extend((missing > 0).then_some(Observed::Missing(missing)));
+        if missing > 0 {
+            observed.push(Observed::Missing(missing));
+        }
         observed.extend(item);
     }
     observed

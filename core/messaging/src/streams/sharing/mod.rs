@@ -194,9 +194,10 @@ impl Demultiplexer {
         mut notify: impl FnMut(ChannelId),
     ) -> Result<(), SegmentError> {
         let cost = frame.remaining() + FRAME_COST;
-        let parsed = match has_messages(&frame) {
-            true => None,
-            false => parse_marker(&frame.clone().into_bytes())?,
+        let parsed = if has_messages(&frame) {
+            None
+        } else {
+            parse_marker(&frame.clone().into_bytes())?
         };
         let frame = match parsed {
             Some((_, Marker::Recipients(mut recipients))) => {
@@ -448,7 +449,11 @@ impl Multiplexer {
                 // Safety: batches can start with the same segment and end with different ones. A
                 // consumer would then miss a segment or receive it twice.
                 Some(same)
-                    if (same.chunks.iter().map(identity)).eq(chunks.iter().map(identity))
+                    if same
+                        .chunks
+                        .iter()
+                        .map(identity)
+                        .eq(chunks.iter().map(identity))
                         || mutant!(self, DifferentBatchesMerged) =>
                 {
                     same.recipients.insert(id);

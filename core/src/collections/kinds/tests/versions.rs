@@ -711,9 +711,10 @@ mod strict {
         type Error = &'static str;
         fn try_from(text: String) -> Result<Self, &'static str> {
             assert!(text != "panic");
-            match text.is_empty() || text.contains('@') {
-                true => Ok(Self(text)),
-                false => Err("there is no @"),
+            if text.is_empty() || text.contains('@') {
+                Ok(Self(text))
+            } else {
+                Err("there is no @")
             }
         }
     }

@@ -319,9 +319,10 @@ fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
             let delivery = next(&mut stopping, 0, 1).await;
             let mut other = b.consumer_group(WORKERS).join().await?;
             let before = cluster.now();
-            match is_graceful {
-                true => cluster.node("a").shutdown().await,
-                false => cluster.control().crash("a"),
+            if is_graceful {
+                cluster.node("a").shutdown().await;
+            } else {
+                cluster.control().crash("a");
             }
             drop(next(&mut other, 0, attempt).await);
             assert!(cluster.now() - before < limit);

@@ -199,9 +199,10 @@ fn start_victim(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
 }
 
 fn require_writes(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
-    match cluster.all_write()? {
-        true => Ok(()),
-        false => Err(Failure::Violation),
+    if cluster.all_write()? {
+        Ok(())
+    } else {
+        Err(Failure::Violation)
     }
 }
 

@@ -163,9 +163,10 @@ impl CallWorkload {
 
     fn caller(&self, network: &Network, function: &str) -> CallerBuilder<Payload, Payload, String> {
         let builder = network.functions().caller(function);
-        match self.is_idempotent {
-            true => builder.idempotent(),
-            false => builder,
+        if self.is_idempotent {
+            builder.idempotent()
+        } else {
+            builder
         }
     }
 

@@ -57,7 +57,9 @@ fn a_client_leaves_a_gateway_that_does_not_hear_it_and_returns_later() {
         let client = prices_client(cluster).await;
         sleep(100 * SECOND).await;
         let first = client.peer();
-        (cluster.control()).partition_oneway(OUTSIDER, MEMBERS[cluster.index_of(first)]);
+        cluster
+            .control()
+            .partition_oneway(OUTSIDER, MEMBERS[cluster.index_of(first)]);
         assert_eq!(
             timeout(6 * SECOND, client.get("bread")).await,
             Some(Ok(None))
