@@ -147,12 +147,6 @@ impl Cursor {
             .is_some_and(|it| it.index < next || is_early(it))
     }
 
-    fn has_item(&mut self, published: Published<'_>) -> bool {
-        let now = published.version;
-        self.seek(published) != Ok(None)
-            || now.is_some_and(|now| self.has_reached(now.index.next()))
-    }
-
     fn take(&mut self, published: Published<'_>) -> Option<WatchItem> {
         let history = published.history;
         let now = published.version;
@@ -195,7 +189,16 @@ struct Watcher {
     cursors: BTreeMap<u64, Cursor>,
     /// The watches that are not idle.
     ready: BTreeSet<u64>,
+    /// The idle watches that have reached their targets. They remain idle until they are polled, so
+    /// that writes to other keys cannot lag them.
+    reached: BTreeSet<u64>,
     waker: Option<Waker>,
+}
+
+impl Watcher {
+    fn first_with_item(&self) -> Option<u64> {
+        self.ready.first().or(self.reached.first()).copied()
+    }
 }
 
 /// The watches of one replica.
@@ -205,7 +208,7 @@ pub struct WatchTable {
     last_id: u64,
     /// The idle watches by their keys. Those with an empty range are absent.
     idle: IntervalMap<Cut, BTreeSet<WatchId>>,
-    /// The idle watches that have a target, by its index.
+    /// The idle watches that have not reached their targets, by the index of the target.
     targets: BTreeSet<(Index, WatchId)>,
     /// The watchers that have ready watches, but have found the history unavailable.
     blocked: BTreeSet<WatcherId>,
@@ -281,14 +284,22 @@ impl WatchTable {
         }
     }
 
-    /// Returns the oldest watch of a watcher that is not idle.
+    /// Returns a watch of a watcher that may have an item.
     #[must_use]
     pub fn first_ready(&self, id: WatcherId) -> Option<WatchId> {
-        Some(id.watch(*self.watchers.get(&id)?.ready.first()?))
+        Some(id.watch(self.watchers.get(&id)?.first_with_item()?))
     }
 
     /// Returns the next item of a watch, or `None` if the watch is idle afterwards.
     pub fn next(&mut self, watch: WatchId, published: Published<'_>) -> Option<WatchItem> {
+        if self
+            .watchers
+            .get(&watch.watcher)?
+            .reached
+            .contains(&watch.number)
+        {
+            self.make_ready(watch, self.dispatched.1);
+        }
         let watcher = self.watchers.get_mut(&watch.watcher)?;
         let cursor = watcher.cursors.get_mut(watcher.ready.get(&watch.number)?)?;
         let item = cursor.take(published);
@@ -296,16 +307,21 @@ impl WatchTable {
         item
     }
 
-    /// Makes a ready watch idle, unless it has an item.
+    /// Makes a ready watch idle, unless it has a change or has lagged.
     pub fn settle(&mut self, watch: WatchId, published: Published<'_>) {
+        let number = watch.number;
         if let Some(watcher) = self.watchers.get_mut(&watch.watcher)
-            && let Some(cursor) = watcher.cursors.get_mut(&watch.number)
-            && watcher.ready.contains(&watch.number)
-            && !cursor.has_item(published)
+            && let Some(cursor) = watcher.cursors.get_mut(&number)
+            && watcher.ready.contains(&number)
+            && cursor.seek(published) == Ok(None)
         {
-            watcher.ready.remove(&watch.number);
-            self.targets
-                .extend(cursor.target.map(|it| (it.index, watch)));
+            watcher.ready.remove(&number);
+            let now = published.version;
+            if now.is_some_and(|now| cursor.has_reached(now.index.next())) {
+                watcher.reached.insert(number);
+            } else if let Some(target) = cursor.target {
+                self.targets.insert((target.index, watch));
+            }
             if let Some(keys) = interval(&cursor.keys) {
                 self.idle
                     .entry(keys)
@@ -318,7 +334,7 @@ impl WatchTable {
     /// Sets the waker of a watcher that has no item, and returns the previous one.
     pub fn wait(&mut self, id: WatcherId, waker: &Waker) -> Option<Waker> {
         let watcher = self.watchers.get_mut(&id)?;
-        self.blocked.extend(watcher.ready.first().map(|_| id));
+        self.blocked.extend(watcher.first_with_item().map(|_| id));
         watcher.waker.replace(waker.clone())
     }
 
@@ -355,7 +371,10 @@ impl WatchTable {
         while let Some((index, watch)) = self.targets.first().copied()
             && now.is_some_and(|now| index <= now.index)
         {
-            self.make_ready(watch, history.end());
+            self.targets.pop_first();
+            if let Some(watcher) = self.watchers.get_mut(&watch.watcher) {
+                watcher.reached.insert(watch.number);
+            }
             woken.insert(watch.watcher);
         }
         // A client resumes at another member from its last report, so that member must still have
@@ -410,6 +429,7 @@ impl WatchTable {
         let has_idle = |(_, it): &(_, &mut Watcher)| it.ready.len() < it.cursors.len();
         for (id, watcher) in self.watchers.iter_mut().filter(has_idle) {
             woken.insert(*id);
+            watcher.reached.clear();
             for (number, cursor) in &mut watcher.cursors {
                 if watcher.ready.insert(*number) {
                     cursor.next = cursor.next.map(|_| next);
@@ -425,6 +445,7 @@ impl WatchTable {
             && watcher.ready.insert(watch.number)
         {
             cursor.next = cursor.next.map(|_| next);
+            watcher.reached.remove(&watch.number);
             if let Some(target) = cursor.target {
                 self.targets.remove(&(target.index, watch));
             }
@@ -583,6 +604,26 @@ mod tests {
         assert_eq!(replica.drain(watch), [Some(vec![])]);
         replica.table.set_target(watch, version(2, 1));
         assert_eq!(replica.drain(watch), [None], "another generation lags");
+    }
+
+    #[test]
+    fn an_unreported_target_does_not_expose_a_watch_to_other_writes() {
+        for target in [2, 3] {
+            let mut replica = Replica::default();
+            replica.write(1, 2, &[&[20]]);
+            let watch = replica.watch(only(7), replica.now);
+            replica.table.set_target(watch, version(1, target));
+            let published = Published {
+                history: &replica.history,
+                version: replica.now,
+            };
+            replica.table.settle(watch, published);
+            for index in 3..9 {
+                replica.write(1, index, &[&[1; 10_000]]);
+            }
+            replica.write(1, 9, &[&[7]]);
+            assert_eq!(replica.drain(watch), [Some(vec![]), Some(vec![7])]);
+        }
     }
 
     #[test]

@@ -324,6 +324,11 @@ impl ClientWatches for GatewayWatches {
             Err(table.wait(self.id, cx.waker()))
         });
         match next {
+            // The watch stays in the table, because writes to other keys could otherwise lag it
+            // until the client has requested it again.
+            Ok((watch, WatchItem::Reached(version))) => {
+                Poll::Ready(WatchEvent::Reached(watch.number, version))
+            }
             Ok((watch, first)) => Poll::Ready(self.answer(watch, first)),
             Err(_) => progress.map_or(Poll::Pending, |it| Poll::Ready(WatchEvent::Progress(it))),
         }

@@ -381,11 +381,14 @@ struct ClientWatch {
     /// The encoding of an [`EncodedRange`].
     keys: Bytes,
     received: VecDeque<Watched<Row>>,
-    /// The version after the received items.
+    /// The version after the received items, once the gateway has reported one. The caller's start
+    /// version is not used, because its generation may have ended.
     since: Option<Version>,
     request: BoxFuture<'static, WatchedRows>,
     /// The target of `request`.
     target: Option<Version>,
+    /// Yields the position of `request` if it reaches `target` without a change.
+    reached: Option<oneshot::ReplyReceiver<Version>>,
     /// Follows `request`, so that the gateway learns of the cancellation before the next watch.
     slot: WatchSlot,
 }
@@ -403,8 +406,9 @@ impl ClientWatch {
             access: access.clone(),
             keys,
             received: VecDeque::new(),
-            since,
+            since: None,
             target: None,
+            reached: None,
             slot,
         })
     }
@@ -441,11 +445,23 @@ impl ClientWatch {
             if let Some(item) = self.received.pop_front() {
                 return Poll::Ready(Ok(Some(item)));
             }
+            if let Some(reached) = &mut self.reached
+                && let Poll::Ready(result) = reached.poll_unpin(cx)
+            {
+                self.reached = None;
+                if let Ok(version) = result {
+                    self.since = Some(version);
+                    // The report may concern an earlier target, which `pursue` then replaces.
+                    self.target = None;
+                }
+                continue;
+            }
             let (items, since) = ready!(self.request.as_mut().poll(cx))?;
             self.received = items;
             self.since = since;
             self.request = Self::request(&self.access, &mut self.slot, &self.keys, self.since);
             self.target = None;
+            self.reached = None;
         }
     }
 
@@ -470,7 +486,7 @@ impl ClientWatch {
                     since.generation == target.generation && since.index >= target.index
                 });
                 if !is_reached && self.target.replace(target) != Some(target) {
-                    self.slot.set_target(target);
+                    self.reached = Some(self.slot.set_target(target));
                 }
                 is_reached
             }

@@ -132,6 +132,7 @@ pub struct ClientMachine {
     unreported: usize,
     check_at: Instant,
     answers: VecDeque<(u64, Result<ReadAnswer, ReadFailure>)>,
+    reached: VecDeque<(u64, Version)>,
     messages: Vec<ClientMessage>,
 }
 
@@ -162,6 +163,7 @@ impl ClientMachine {
             unreported: 0,
             check_at: Instant::ZERO,
             answers: VecDeque::new(),
+            reached: VecDeque::new(),
             messages: Vec::new(),
         }
     }
@@ -359,7 +361,7 @@ impl ClientMachine {
                 self.reads.contains_key(id)
             }
             GatewayMessage::Idle { has_received } => *has_received,
-            GatewayMessage::Progress(..) => false,
+            GatewayMessage::Progress(..) | GatewayMessage::Reached(..) => false,
             _ => true,
         };
         if is_answer {
@@ -441,6 +443,12 @@ impl ClientMachine {
                 }
             }
             (GatewayMessage::Progress(count, version), _) => self.progress = Some((count, version)),
+            (GatewayMessage::Reached(id, version), Some(status)) => {
+                if version.generation == status.generation {
+                    self.see(version.index);
+                }
+                self.reach(id, version);
+            }
             (GatewayMessage::Idle { .. }, _) => {
                 self.was_used = false;
                 let mut is_waiting = !self.session.is_idle();
@@ -456,6 +464,20 @@ impl ClientMachine {
                     0
                 };
             }
+        }
+    }
+
+    fn reach(&mut self, id: u64, version: Version) {
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return;
+        };
+        watch.since = Some(version);
+        // The report may concern a target that has been replaced.
+        let is_reached = |target: &mut Version| {
+            target.generation == version.generation && target.index <= version.index
+        };
+        if watch.target.take_if(is_reached).is_some() {
+            self.reached.push_back((id, version));
         }
     }
 
@@ -549,6 +571,11 @@ impl ClientMachine {
             }
             (outcome, _) => (first, outcome),
         })
+    }
+
+    /// Returns the next watch that has reached its target without a change, and its new position.
+    pub fn poll_reached(&mut self) -> Option<(u64, Version)> {
+        self.reached.pop_front()
     }
 
     /// Returns the next read that has ended.

@@ -196,7 +196,8 @@ pub enum ClientMessage {
         /// The version after which the changes are needed.
         since: Option<Version>,
     },
-    /// Requests the answer of a watch even without a change, once the gateway has this version.
+    /// Requests a [`GatewayMessage::Reached`] once the gateway has this version, unless the watch
+    /// is answered first.
     Target(u64, Version),
     /// Cancels a read or a watch.
     Cancel(u64),
@@ -250,4 +251,6 @@ pub enum GatewayMessage {
     },
     /// The gateway ends the stream.
     Refused(GatewayRefusal),
+    /// A watch has no change up to this version, which includes its target. The watch continues.
+    Reached(u64, Version),
 }

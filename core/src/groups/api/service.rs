@@ -89,6 +89,8 @@ pub(crate) trait ClientWatches: Send {
 pub(crate) enum WatchEvent {
     /// The next changes of a watch, or no version if it has lagged.
     Answer(u64, ReadAnswer),
+    /// A watch has reached its target without a change, and continues after this version.
+    Reached(u64, Version),
     /// No watch has a change up to this version.
     Progress(Version),
 }

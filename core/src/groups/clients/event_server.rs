@@ -7,7 +7,7 @@ use smalti_base::mutant;
 use smalti_collections::log::split_key;
 use smalti_consensus::Index;
 use smalti_consensus::clients::OFFLINE_TIMEOUT;
-use smalti_consensus::clients::{GatewayRefusal, IDLE_INTERVAL, KeyFilter};
+use smalti_consensus::clients::{FRAGMENT_LEN, GatewayRefusal, IDLE_INTERVAL, KeyFilter};
 use smalti_consensus::events::{
     EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, SelectedEvent,
 };
@@ -76,7 +76,21 @@ async fn resolve(
     }
 }
 
-/// Applies `filter` to the contiguous `batches` of one read. Returns `None` if there are none.
+/// Splits a read into the batches of each reply. A consumer decodes only whole replies, so large
+/// ones would delay its first message on a slow link.
+fn fragments(batches: &[EventBatch]) -> impl Iterator<Item = &[EventBatch]> {
+    let mut len = 0;
+    batches.split_inclusive(move |batch| {
+        len += batch.bytes.len();
+        let is_full = len >= FRAGMENT_LEN;
+        if is_full {
+            len = 0;
+        }
+        is_full
+    })
+}
+
+/// Applies `filter` to contiguous `batches`. Returns `None` if there are none.
 fn select(batches: &[EventBatch], filter: &KeyFilter) -> Option<FilteredEvents> {
     let first = batches.first()?;
     let last = batches.last()?;
@@ -141,9 +155,11 @@ pub(super) async fn send_events(
         match read {
             EventRead::Events(batches) => {
                 charge(batches.iter().map(|batch| batch.bytes.len()).sum());
-                if let Some(events) = filter.and_then(|filter| select(&batches, filter)) {
-                    next = events.end.next;
-                    queue(sender, &EventReply::Filtered(events))?;
+                if let Some(filter) = filter {
+                    for events in fragments(&batches).filter_map(|it| select(it, filter)) {
+                        next = events.end.next;
+                        queue(sender, &EventReply::Filtered(events))?;
+                    }
                     drop(batches);
                     // Flow control does not interrupt a scan that selects little, which would delay
                     // the group's task on this thread.

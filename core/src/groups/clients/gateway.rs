@@ -288,6 +288,10 @@ impl GatewayStream {
     fn push_watch_event(&mut self, event: WatchEvent) {
         match event {
             WatchEvent::Answer(id, answer) => self.push_answer(id, Ok(answer)),
+            WatchEvent::Reached(id, version) => {
+                let message = GatewayMessage::Reached(id, version);
+                self.machine.push_result(message);
+            }
             WatchEvent::Progress(version) => self.machine.push_progress(version),
         }
     }

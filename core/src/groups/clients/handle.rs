@@ -292,13 +292,16 @@ impl WatchSlot {
         self.gateway.start(*id, ReadKind::Watch(since), keys)
     }
 
-    /// Requests the answer to the last request even without a change, once the gateway has
-    /// `version`.
-    pub(crate) fn set_target(&self, version: Version) {
+    /// Returns the position of the last request once it has reached `version` without a change.
+    /// The receiver fails if the request ends first.
+    pub(crate) fn set_target(&self, version: Version) -> oneshot::ReplyReceiver<Version> {
+        let (reply, reached) = oneshot::channel();
         if let Some(id) = self.id {
+            let request = ReadRequest::Target(id, version, reply);
             // If the client has stopped, the request fails too.
-            let _ = self.gateway.0.reads.send(ReadRequest::Target(id, version));
+            let _ = self.gateway.0.reads.send(request);
         }
+        reached
     }
 
     /// Returns the permits to reload the contents after a lag.

@@ -55,7 +55,7 @@ pub(super) enum ReadRequest {
         oneshot::Sender<Result<ReadAnswer, QueryError>>,
     ),
     /// See [`ClientMachine::set_target`].
-    Target(u64, Version),
+    Target(u64, Version, oneshot::Sender<Version>),
     Cancel(u64),
     /// See [`ClientMachine::hold`].
     Hold,
@@ -104,6 +104,8 @@ pub(super) struct ClientWorker {
     machine: ClientMachine,
     calls: PendingCalls,
     reads: BTreeMap<u64, oneshot::Sender<Result<ReadAnswer, QueryError>>>,
+    /// The callers that wait until a watch in `reads` has reached its target.
+    targets: BTreeMap<u64, oneshot::Sender<Version>>,
     search: MemberSearch,
     /// The status that was last published.
     published: Option<GatewayStatus>,
@@ -131,6 +133,7 @@ impl ClientWorker {
             queue,
             state,
             reads: BTreeMap::new(),
+            targets: BTreeMap::new(),
             search,
             published: None,
             stop_reason: Stopped::ShutDown,
@@ -259,8 +262,14 @@ impl ClientWorker {
                     ReadKind::Watch(since) => self.machine.watch(id, query, since),
                 }
             }
-            ReadRequest::Target(id, version) => self.machine.set_target(id, version),
+            ReadRequest::Target(id, version, reply) => {
+                if self.reads.contains_key(&id) {
+                    self.targets.insert(id, reply);
+                    self.machine.set_target(id, version);
+                }
+            }
             ReadRequest::Cancel(id) => {
+                self.targets.remove(&id);
                 self.reads.remove(&id);
                 self.machine.cancel_read(id);
             }
@@ -346,7 +355,12 @@ impl ClientWorker {
         while let Some((call, outcome)) = self.machine.poll_ended() {
             self.calls.ended(call, outcome);
         }
+        while let Some((id, version)) = self.machine.poll_reached() {
+            // The caller may have dropped its watch.
+            let _ = self.targets.remove(&id).map(|reply| reply.send(version));
+        }
         while let Some((id, answer)) = self.machine.poll_answer() {
+            self.targets.remove(&id);
             let answer = answer.map_err(|failure| match failure {
                 ReadFailure::Busy => QueryError::Busy,
                 ReadFailure::TimedOut => {

@@ -130,12 +130,15 @@ pub(super) fn plan_retention(
     new.age = change.max_age.map_or(new.age, |it| it.0);
     new.producer_expiry = change.expire_producers_after.unwrap_or(new.producer_expiry);
     new.duplicate_window = change.expire_ids_after.unwrap_or(new.duplicate_window);
-    let effect = format!(
-        "the retention of {name} changes\n  from {}\n  to   {}\n\
-         Messages beyond the limits are DELETED on every node, unless a consumer group has not acknowledged them.",
+    let mut effect = format!(
+        "the retention of {name} changes\n  from {}\n  to   {}",
         describe(&group.retention),
         describe(&new),
     );
+    if change.max_messages.is_some() || change.max_bytes.is_some() || change.max_age.is_some() {
+        effect += "\nMessages beyond the limits are DELETED on every node, unless a consumer group \
+                   has not acknowledged them.";
+    }
     Ok((
         vec![active_member(group)?],
         Operation::SetRetention(new),

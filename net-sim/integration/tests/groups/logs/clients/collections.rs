@@ -330,6 +330,37 @@ fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
 }
 
 #[test]
+fn watches_that_were_read_up_to_a_version_are_not_lagged_by_other_keys() {
+    run(1, async |cluster| {
+        let nodes = [cluster.node("a"), cluster.node(OUTSIDER)];
+        let map = Prices::builder(&nodes[0], MAP).online_writer().await?;
+        let client = Prices::builder(&nodes[1], MAP).client().await?;
+        let mut watches = [
+            map.watch_range(Prefix("a"), None),
+            client.watch_range(Prefix("a"), None),
+        ];
+        let written = map.insert("a".into(), 1).await?.version;
+        let unrelated = map.insert("b".into(), 1).await?.version;
+        for (watch, version) in watches.iter_mut().zip([written, unrelated]) {
+            while let Some(next) = watch.next_until(version).await? {
+                next?;
+            }
+        }
+        for round in 0..3 {
+            let version = map.insert("b".into(), round).await?.version;
+            assert_eq!(watches[1].next_until(version).await?, None);
+            let entries = (0..9_000).map(|key| (format!("b{key}"), round));
+            map.extend(entries).await?;
+        }
+        map.insert("a".into(), 2).await?;
+        for watch in &mut watches {
+            assert_eq!(watch.next().await.unwrap()?.changes, [inserted("a", 2)]);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn members_and_clients_have_the_same_operations_on_ranges() {
     run(1, async |cluster| {
         let member = cluster.node("a");
