@@ -11,9 +11,8 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Damage, Difference, Identity, Input, InstallError, LeadershipPreference, LocalName,
-    MemberOptions, NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage,
-    StorageError,
+    Config, Damage, Identity, Input, InstallError, LeadershipPreference, LocalName, MemberOptions,
+    NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage, StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
@@ -28,10 +27,12 @@ use crate::groups::admin::authorization::Keyring;
 use crate::groups::error::{Stopped, empty_key};
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
-use crate::groups::supervisor::{self, ContentType, Decision, Joiner, MemberSettings};
+use crate::groups::supervisor::{
+    self, ContentType, Decision, Ending, Joiner, MemberSettings, Refusal,
+};
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
-use crate::groups::worker::{GroupWorker, GroupWorkerParts, WorkerExit};
+use crate::groups::worker::{GroupWorker, GroupWorkerParts, StoreCleanup, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
 use crate::store::events::reader::EventStore;
@@ -95,7 +96,6 @@ impl JoinOptions {
         let access = self.validate()?;
         let group = self.key.group_id(access.verifier().as_ref());
         let name = self.name_of(group);
-        self.check_running_member(group, &replica)?;
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
         let mut claim = Claim::new(&self.groups, group);
         let timeout = self.command_timeout;
@@ -117,30 +117,6 @@ impl JoinOptions {
         Ok(Membership::new(&member, claim, timeout))
     }
 
-    /// Refuses options that would fail only after the durable member has been stopped for them.
-    fn check_running_member(&self, group: GroupId, replica: &LocalReplica) -> Result<(), Error> {
-        let is_stored = |it: &JoinedGroup| {
-            let status = it.status.borrow();
-            let has_data = status.generation.is_some() || status.flags.is_suspended;
-            it.is_durable && has_data && status.stopped.is_none()
-        };
-        if self.storage == Storage::InMemory
-            && self.groups.members().get(&group).is_some_and(is_stored)
-        {
-            return Err(self.stored_in_memory(group));
-        }
-        let ours = replica.state.signature();
-        if self.groups.standby_member(group).is_some()
-            && let Some(theirs) = self.groups.stored_signature(group)
-            && ours != theirs
-        {
-            let difference = Difference::Machine { ours, theirs };
-            let message = format!("failed to open '{}': {difference}", self.name_of(group));
-            return Err(Error::new(ErrorKind::Incompatible, message));
-        }
-        Ok(())
-    }
-
     /// Returns the settings of a member with these options, which must have been validated.
     pub(super) fn settings(
         &self,
@@ -156,6 +132,7 @@ impl JoinOptions {
                 .as_ref()
                 .map(|it| it.group_id(verifier.as_ref())),
             contents: replica.shared.as_ref().map(|(contents, _)| *contents),
+            signature: replica.state.signature(),
             version: replica.version,
             config: self.config.clone(),
             counts_downtime: self.counts_downtime,
@@ -200,7 +177,9 @@ impl JoinOptions {
         })?;
 
         let node = &self.groups.0;
-        if machine.status().flags.is_suspended {
+        let status = machine.status();
+        let has_data = status.generation.is_some() || status.flags.is_suspended;
+        if status.flags.is_suspended {
             // An empty group would replace the damaged data without an operator's consent.
             node.creation.send(group, GroupInput::JoinOnly(true));
         }
@@ -263,6 +242,9 @@ impl JoinOptions {
         let member = Arc::new(self.member(&registration, &parts, event_store, shared));
         if let Some(joined) = self.groups.members().get_mut(&group) {
             joined.running = Some(member.clone());
+        }
+        if has_data {
+            self.groups.supervise(group, supervisor::Input::HasData);
         }
         // The worker may end immediately, which must not precede this input.
         self.groups.supervise(group, supervisor::Input::Started);
@@ -345,12 +327,9 @@ impl JoinOptions {
             meter: meter.clone(),
             running: None,
             settings,
-            is_passive: self.joiner == Joiner::Store,
             joined_at: runtime.now(),
             counts_downtime: self.counts_downtime,
             is_durable: self.storage == Storage::Durable,
-            has_failed: false,
-            is_refused: false,
             outputs: None,
             attachment: None,
             service: None,
@@ -359,6 +338,7 @@ impl JoinOptions {
         let guard = RegistryGuard {
             groups: self.groups.clone(),
             group,
+            failure: Ending::Failed,
             ended: watch::Sender::new(false),
         };
         Registration {
@@ -497,7 +477,7 @@ impl JoinOptions {
         self,
         parts: GroupWorkerParts,
         access: WriteAccess,
-        guard: RegistryGuard,
+        mut guard: RegistryGuard,
         replaced: Option<GroupDescriptor>,
     ) {
         let group = parts.group;
@@ -511,6 +491,9 @@ impl JoinOptions {
                 events_removal,
                 mut departed,
             } = worker.run().await;
+            if replaced.is_some() && matches!(store, Some((_, StoreCleanup::UndoJoin))) {
+                guard.failure = Ending::Refused;
+            }
             if let Some((store, cleanup)) = store
                 && let Err(error) = guard.groups.clean_up(store, group, cleanup, replaced).await
             {
@@ -554,14 +537,6 @@ impl JoinOptions {
         self.name.clone().unwrap_or_else(|| group.short().into())
     }
 
-    fn stored_in_memory(&self, group: GroupId) -> Error {
-        invalid_input(format!(
-            "group '{}' is stored in the data directory, but in-memory storage was requested; join \
-             it with Storage::Durable",
-            self.name_of(group)
-        ))
-    }
-
     fn store_failed(&self, group: GroupId, error: StorageError) -> Error {
         let name = self.name_of(group);
         context(
@@ -591,7 +566,8 @@ impl JoinOptions {
             Ok((_, Some(stored)))
                 if stored.hard_state.generation.is_some() || stored.is_suspended() =>
             {
-                Err(self.stored_in_memory(group))
+                let name = self.name_of(group);
+                Err(Refusal::Stored.into_error(format_args!("failed to open '{name}'")))
             }
             Ok(_) => Ok((None, None)),
             Err(error) => Err(self.store_failed(group, error)),
@@ -615,13 +591,15 @@ struct Registration {
 struct RegistryGuard {
     groups: Groups,
     group: GroupId,
+    /// The ending if the member stops with an error.
+    failure: Ending,
     ended: watch::Sender<bool>,
 }
 
 impl Drop for RegistryGuard {
     fn drop(&mut self) {
         self.groups.0.creation.leave(self.group);
-        self.groups.unregister(self.group);
+        self.groups.unregister(self.group, self.failure);
         self.ended.send_replace(true);
     }
 }

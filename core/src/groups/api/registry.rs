@@ -50,9 +50,6 @@ use crate::watch;
 /// How long a node that shuts down waits until its bootstrap peers have its leave messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which a request to leave checks whether a member has started.
-const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The entry point for joining and managing a node's Raft groups.
 ///
 /// Get it from [`Network::groups`](crate::Network::groups). Clones refer to the same node.
@@ -98,10 +95,13 @@ pub(in crate::groups) struct GroupsShared {
     /// Notified when a group is added.
     added: Notify,
     pub(super) member_ended: watch::Sender<()>,
+    /// Changes whenever a member may have started or ended, or is no longer about to start.
+    pub(super) members_changed: watch::Sender<()>,
     shutdown: CancellationToken,
 }
 
-/// A group that the node has joined.
+/// The resources of a member, whose state is in the [`MemberSupervisor`]. The entry of a failed
+/// member is retained, so that operators can see the failure.
 pub(in crate::groups) struct JoinedGroup {
     /// The group's name in logs and metrics.
     pub(in crate::groups) name: Arc<str>,
@@ -117,17 +117,11 @@ pub(in crate::groups) struct JoinedGroup {
     pub(super) running: Option<Arc<LocalMember>>,
     /// Retains the settings until the supervisor has dropped them, as a claim does.
     pub(super) settings: Arc<MemberSettings>,
-    pub(super) is_passive: bool,
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
     pub(in crate::groups) is_durable: bool,
     /// Whether a restore counts the age of its backup.
     pub(super) counts_downtime: bool,
-    /// Whether the group has failed on this node, which may then join it again. The entry is
-    /// retained so that operators can see the failure.
-    pub(super) has_failed: bool,
-    /// Whether the member has rejected the state that an earlier member had stored.
-    pub(super) is_refused: bool,
     /// The retained events, once the worker has started.
     pub(in crate::groups) outputs: Option<Arc<EventStore>>,
     /// The state that a higher layer has attached to the group.
@@ -198,6 +192,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         members: Mutex::default(),
         added: Notify::new(),
         member_ended: watch::Sender::new(()),
+        members_changed: watch::Sender::new(()),
         shutdown: CancellationToken::new(),
     }));
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
@@ -211,9 +206,12 @@ impl Groups {
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
         let mut joined = BTreeSet::from_iter(self.groups_to_resume());
-        let members = self.members();
-        let running = members.iter().filter(|(_, joined)| !joined.has_failed);
-        joined.extend(running.map(|(group, _)| *group));
+        let supervisor = &self.supervision().supervisor;
+        joined.extend(
+            self.members()
+                .keys()
+                .filter(|it| !supervisor.has_failed(it)),
+        );
         joined.into_iter().collect()
     }
 
@@ -284,6 +282,7 @@ impl Groups {
     /// }
     /// ```
     pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
+        let mut changed = self.0.members_changed.subscribe();
         loop {
             if let Some((name, reason)) = self.dormant_groups().get(&group) {
                 let message = format!(
@@ -303,8 +302,8 @@ impl Groups {
                 _ if self.0.shutdown.is_cancelled() => {
                     return Err(context(super::membership::CANNOT_LEAVE, Stopped::ShutDown));
                 }
-                // The member is starting.
-                _ => self.sleep(START_POLL_INTERVAL, "leave a group").await,
+                // The member is starting. `self` owns the sender, so the call cannot fail.
+                _ => _ = changed.changed().await,
             }
         }
     }
@@ -343,7 +342,7 @@ impl Groups {
     }
 
     pub(crate) fn is_passive(&self, group: GroupId) -> bool {
-        self.members().get(&group).is_some_and(|it| it.is_passive)
+        self.supervision().supervisor.is_passive(&group)
     }
 
     /// Returns the keys and the ticket gate of a group that this node has joined.
@@ -381,10 +380,11 @@ impl Groups {
 
     /// Returns the event store of each durable group that is running.
     pub(crate) fn durable_event_stores(&self) -> Vec<(GroupId, Arc<EventStore>)> {
+        let supervisor = &self.supervision().supervisor;
         let members = self.members();
         let durable = members
             .iter()
-            .filter(|(_, it)| it.is_durable && !it.has_failed);
+            .filter(|(group, it)| it.is_durable && !supervisor.has_failed(group));
         let stores = durable.filter_map(|(group, it)| Some((*group, it.outputs.clone()?)));
         stores.collect()
     }
@@ -469,18 +469,21 @@ impl Groups {
         group: GroupId,
         operation: Operation,
     ) -> Result<Option<(Generation, Position)>, OperationRefused> {
+        if operation == Operation::Create {
+            return self.force_creation(group, false).map(|()| None);
+        }
+        let supervisor = &self.supervision().supervisor;
+        let is_passive = supervisor.is_passive(&group);
         let members = self.members();
         let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
         let status = joined.status.get();
         let event = match operation {
-            Operation::Create => {
-                drop(members);
-                return self.force_creation(group, false).map(|()| None);
+            Operation::Delete if supervisor.has_failed(&group) => {
+                return Err(OperationRefused::NotAMember);
             }
-            Operation::Delete if joined.has_failed => return Err(OperationRefused::NotAMember),
-            Operation::Delete => return Ok(None),
+            Operation::Create | Operation::Delete => return Ok(None),
             Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
-                return (!joined.is_passive)
+                return (!is_passive)
                     .then_some(None)
                     .ok_or(OperationRefused::Passive);
             }
@@ -492,7 +495,7 @@ impl Groups {
             Operation::TransferLeadership | Operation::Remove(_) => {
                 return Err(OperationRefused::NotLeader);
             }
-            Operation::Recover | Operation::Skip(_) if joined.is_passive => {
+            Operation::Recover | Operation::Skip(_) if is_passive => {
                 return Err(OperationRefused::Passive);
             }
             Operation::Recover if status.quorum_lost.is_some() => Event::Input(Input::Recover),
@@ -543,9 +546,11 @@ impl Groups {
 
     /// Returns the node's status in a group, or `None` if it is not a member.
     pub(in crate::groups) fn status_of(&self, group: GroupId) -> Option<GroupStatus> {
-        let members = self.members();
-        let joined = members.get(&group).filter(|joined| !joined.has_failed)?;
-        Some(joined.status.get())
+        let supervisor = &self.supervision().supervisor;
+        if supervisor.has_failed(&group) {
+            return None;
+        }
+        Some(self.members().get(&group)?.status.get())
     }
 
     /// Returns the status of this node's member of `group`, which remains readable after the member
@@ -575,14 +580,15 @@ impl Groups {
         &self.0.shutdown
     }
 
-    /// Registers a member that the supervisor has permitted to start. It replaces a failed one.
+    /// Registers a member that the supervisor has permitted to start.
     pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) {
-        let _failed = self.members().insert(group, joined);
+        self.members().insert(group, joined);
         self.0.added.notify_one();
     }
 
-    /// Reports the end of a member, and removes its entry unless it has failed.
-    pub(super) fn unregister(&self, group: GroupId) {
+    /// Reports the end of a member, and removes its entry unless it has failed. `failure` is the
+    /// ending that an error causes.
+    pub(super) fn unregister(&self, group: GroupId, failure: Ending) {
         let _removed = self.with_supervisor(|supervisor| {
             let mut members = self.members();
             let joined = members.get_mut(&group)?;
@@ -592,14 +598,12 @@ impl Groups {
                 (None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted), _) => {
                     Ending::Stopped
                 }
-                (Some(_), _) if joined.is_refused => Ending::Refused,
-                (Some(_), _) => Ending::Failed,
+                (Some(_), _) => failure,
             };
             supervisor.handle(group, supervisor::Input::Ended(ending));
             if !matches!(ending, Ending::Failed | Ending::Refused) {
                 return members.remove(&group);
             }
-            joined.has_failed = true;
             joined.running = None;
             None
         });

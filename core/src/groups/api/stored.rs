@@ -212,13 +212,6 @@ impl Groups {
         (!previous.is_deleted).then_some(previous)
     }
 
-    /// Returns the signature of the state machine with which `group` is stored.
-    pub(super) fn stored_signature(&self, group: GroupId) -> Option<UniqueId> {
-        let descriptors = self.0.stored.descriptors.lock().ignore_poison();
-        let descriptor: GroupDescriptor = wire::decode(descriptors.get(&group)?).ok()?;
-        Some(descriptor.signature)
-    }
-
     /// Changes the descriptor of a stored group in memory, and returns its new encoding.
     fn update_descriptor(
         &self,
@@ -314,6 +307,7 @@ impl Groups {
                     Err(error) => {
                         tracing::error!(group = %group.short(), %error, "failed to start a stored group");
                         descriptors.lock().ignore_poison().remove(&group);
+                        self.0.members_changed.send_replace(());
                     }
                 }
             }
@@ -334,9 +328,6 @@ impl Groups {
         if cleanup == StoreCleanup::UndoJoin {
             if let Some(replaced) = replaced {
                 self.remember(&store, group, &replaced);
-                if let Some(joined) = self.members().get_mut(&group) {
-                    joined.is_refused = true;
-                }
             }
             return Ok(());
         }

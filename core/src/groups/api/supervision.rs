@@ -94,11 +94,23 @@ impl Drop for Claim {
 impl Refusal {
     /// Returns the error of the failed `operation`.
     pub(super) fn into_error(self, operation: std::fmt::Arguments<'_>) -> Error {
-        match self {
-            Self::ShutDown => shutting_down(),
-            _ => Error::new(ErrorKind::AlreadyExists, format!("{operation}: {self}")),
-        }
+        let kind = match self {
+            Self::ShutDown => return shutting_down(),
+            Self::Stored => ErrorKind::InvalidInput,
+            Self::Incompatible(_) => ErrorKind::Incompatible,
+            _ => ErrorKind::AlreadyExists,
+        };
+        Error::new(kind, format!("{operation}: {self}"))
     }
+}
+
+/// Returns what the supervisor must know of a member's status.
+fn input_from_status(joined: &JoinedGroup) -> Option<Input> {
+    let status = joined.status.borrow();
+    if status.stopped.is_some() {
+        return Some(Input::Stopping);
+    }
+    (status.generation.is_some() || status.flags.is_suspended).then_some(Input::HasData)
 }
 
 impl Groups {
@@ -108,10 +120,10 @@ impl Groups {
 
     pub(super) fn supervise(&self, group: GroupId, input: Input) {
         self.with_supervisor(|supervisor| {
-            // An application that has seen its member stop must not be given that member again.
-            let has_stopped = |it: &JoinedGroup| it.status.borrow().stopped.is_some();
-            if self.members().get(&group).is_some_and(has_stopped) {
-                supervisor.handle(group, Input::Stopping);
+            // A decision must not be older than the status. For example, an application that has
+            // seen its member stop must not be given that member again.
+            if let Some(news) = self.members().get(&group).and_then(input_from_status) {
+                supervisor.handle(group, news);
             }
             supervisor.handle(group, input);
         });
@@ -150,6 +162,7 @@ impl Groups {
             };
             self.send_event(group, event);
         }
+        self.0.members_changed.send_replace(());
         result
     }
 

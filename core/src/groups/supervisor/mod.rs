@@ -8,6 +8,7 @@
 //! 2. A request never stops an in-memory member, or a member that has a handle or a host.
 //! 3. Every request is answered once the member has started or ended.
 //! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
+//! 5. A request that is known to be incompatible with the stored data does not stop the member.
 //!
 //! A durable member without a handle or a host is restarted for other settings, because it loads
 //! its state from the disk as it would after a crash. If the new member rejects that state, the
@@ -22,7 +23,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
-use smalti_consensus::{Generation, LeadershipPreference, Retention, Storage};
+use smalti_consensus::{Difference, Generation, LeadershipPreference, Retention, Storage};
 
 pub(crate) use self::settings::ContentType;
 pub(super) use self::settings::{MemberSettings, Mismatch};
@@ -60,6 +61,8 @@ pub(super) enum Input {
     Released(ClaimId),
     /// The member of the last [`Decision::Start`] is running.
     Started,
+    /// The member has joined a generation, or has found damaged data.
+    HasData,
     /// The member has stopped, but has not released its resources yet.
     Stopping,
     /// The member has released its resources.
@@ -111,6 +114,13 @@ pub(super) enum Refusal {
     Hosted { prefix: String, mismatch: Mismatch },
     #[error("this node already hosts the overlapping prefix '{0}' for this kind and these secrets")]
     Overlap(String),
+    #[error(
+        "the group is stored in the data directory, but in-memory storage was requested; join it \
+         with Storage::Durable"
+    )]
+    Stored,
+    #[error("{0}")]
+    Incompatible(Difference),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,6 +154,8 @@ struct Member {
     preference: Option<LeadershipPreference>,
     is_passive: bool,
     is_hosted: bool,
+    /// See [`Input::HasData`].
+    has_data: bool,
     /// Whether the member has ended with [`Ending::Refused`].
     is_refused: bool,
     handles: BTreeMap<ClaimId, MemberRequest>,
@@ -168,6 +180,12 @@ impl Member {
         let is_durable = self.settings.config.storage == Storage::Durable;
         (is_durable && self.usage().is_standby)
             || mutant!(self.settings.config, UsedMemberRestarted)
+    }
+
+    /// Returns whether the member is running, and has data on the disk.
+    fn is_stored(&self) -> bool {
+        let is_durable = self.settings.config.storage == Storage::Durable;
+        is_durable && self.has_data && self.phase == Phase::Running
     }
 
     /// Returns why a user with the settings `wanted` cannot share this member.
@@ -221,6 +239,7 @@ impl MemberSupervisor {
             (_, None) => {}
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
             (Input::Started, Some(member)) => member.phase = Phase::Running,
+            (Input::HasData, Some(member)) => member.has_data = true,
             (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
                 member.phase = Phase::Stopping;
             }
@@ -284,6 +303,17 @@ impl MemberSupervisor {
 
     pub(super) fn is_hosted(&self, group: &GroupId) -> bool {
         self.members.get(group).is_some_and(|it| it.is_hosted)
+    }
+
+    /// Returns whether the store has started the group's member, which has no state machine.
+    pub(super) fn is_passive(&self, group: &GroupId) -> bool {
+        self.members.get(group).is_some_and(|it| it.is_passive)
+    }
+
+    /// Returns whether the group's member has failed, and has not been started again.
+    pub(super) fn has_failed(&self, group: &GroupId) -> bool {
+        let member = self.members.get(group);
+        member.is_some_and(|it| it.phase == Phase::Failed)
     }
 
     pub(super) fn has_hosts(&self) -> bool {
@@ -384,6 +414,10 @@ impl MemberSupervisor {
             return Some(Decision::Refuse(Refusal::ShutDown));
         }
         let wanted = &*request.settings;
+        let is_stored = self.members.get(&group).is_some_and(Member::is_stored);
+        if is_stored && wanted.config.storage == Storage::InMemory {
+            return Some(Decision::Refuse(Refusal::Stored));
+        }
         let host = self.hosts.iter().find(|it| it.covers(wanted));
         // Safety: the other nodes join a hosted group with the declared type, and would stop at the
         // first key of another type.
@@ -400,6 +434,7 @@ impl MemberSupervisor {
         };
         match member.phase {
             Phase::Failed if request.joiner == Joiner::Application => {
+                self.outputs.push_back((group, Output::ClearFailure));
                 return Some(self.start(group, request, is_hosted, preference));
             }
             Phase::Failed => return Some(Decision::Refuse(Refusal::Occupied)),
@@ -414,6 +449,12 @@ impl MemberSupervisor {
         let differs = member.is_passive || conflict.is_some() || member.preference != preference;
         // Safety: an in-memory member would lose its state, and handles would lose their member.
         if differs && member.is_replaceable() {
+            let ours = wanted.signature;
+            let theirs = member.settings.signature;
+            if is_stored && ours != theirs {
+                let difference = Difference::Machine { ours, theirs };
+                return Some(Decision::Refuse(Refusal::Incompatible(difference)));
+            }
             member.phase = Phase::Stopping;
             self.outputs.push_back((group, Output::Restart));
             return None;
@@ -442,6 +483,7 @@ impl MemberSupervisor {
             preference,
             is_passive: request.joiner == Joiner::Store,
             is_hosted,
+            has_data: false,
             is_refused: false,
             handles: handle.into_iter().collect(),
             closing: BTreeSet::new(),

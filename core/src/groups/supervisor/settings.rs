@@ -4,7 +4,7 @@ use std::any::{TypeId, type_name};
 use std::fmt;
 use std::sync::Arc;
 
-use smalti_base::id::GroupId;
+use smalti_base::id::{GroupId, UniqueId};
 use smalti_consensus::{Config, LeadershipPreference, Retention};
 
 use crate::tickets::Validators;
@@ -28,6 +28,8 @@ pub(in crate::groups) struct MemberSettings {
     /// `None` for an application's state machine. Two of them are never equal, because each one has
     /// its own initial state.
     pub(in crate::groups) contents: Option<ContentType>,
+    /// The signature of the state machine.
+    pub(in crate::groups) signature: UniqueId,
     pub(in crate::groups) version: u32,
     pub(in crate::groups) config: Config,
     pub(in crate::groups) counts_downtime: bool,

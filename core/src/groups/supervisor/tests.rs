@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use smalti_base::id::Digest;
+use smalti_base::id::{Digest, UniqueId};
 use smalti_base::{Mutant, MutantTest, assert_noticed};
 use smalti_consensus::Config;
 
@@ -88,6 +88,7 @@ fn settings(operation: Op, config: &Config) -> MemberSettings {
         name: format!("tenant/{operation:?}").into(),
         family: contents.map(|_| GROUP),
         contents,
+        signature: UniqueId::named("machine"),
         version: 0,
         retention: Retention::default(),
         config: config.clone(),
@@ -295,6 +296,9 @@ impl Node {
         let Some(process) = self.process else {
             return;
         };
+        assert!(!self.supervisor.has_failed(&GROUP));
+        let is_passive = self.operations[process.starter].0 == Op::Store;
+        assert_eq!(self.supervisor.is_passive(&GROUP), is_passive);
         let is_used = self.has_handle() || self.is_hosted(&process);
         assert!(!self.is_shut_down && (is_used || config.storage == Storage::Durable));
         assert_eq!(process.usage.is_standby, !is_used);
@@ -488,5 +492,47 @@ fn a_refused_member_is_a_failure_only_while_it_is_used() {
             assert!(!clears(input));
         }
         assert_eq!(clears(Input::Released(ClaimId(0))), is_resumed);
+    }
+}
+
+#[test]
+fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
+    let mut config = Config::default();
+    config.storage = Storage::Durable;
+    let in_memory = settings(Op::Writer, &Config::default());
+    let mut other_machine = settings(Op::Machine, &config);
+    other_machine.signature = UniqueId::named("other");
+    let difference = Difference::Machine {
+        ours: other_machine.signature,
+        theirs: in_memory.signature,
+    };
+    let request = |id, joiner, settings| {
+        Input::Request(MemberRequest {
+            id: ClaimId(id),
+            joiner,
+            settings: Arc::new(settings),
+            join_only: false,
+        })
+    };
+    for (wanted, refusal) in [
+        (in_memory, Refusal::Stored),
+        (other_machine, Refusal::Incompatible(difference)),
+    ] {
+        for has_data in [false, true] {
+            let mut supervisor = MemberSupervisor::default();
+            let passive = request(0, Joiner::Store, settings(Op::Store, &config));
+            supervisor.handle(GROUP, passive);
+            supervisor.poll_output();
+            // The request waits, because the member is still starting.
+            supervisor.handle(GROUP, request(1, Joiner::Application, wanted.clone()));
+            let mut expected = Output::Restart;
+            if has_data {
+                supervisor.handle(GROUP, Input::HasData);
+                expected = Output::Answer(ClaimId(1), Decision::Refuse(refusal.clone()));
+            }
+            supervisor.handle(GROUP, Input::Started);
+            let outputs = Vec::from_iter(std::iter::from_fn(|| supervisor.poll_output()));
+            assert_eq!(outputs, [(GROUP, expected)]);
+        }
     }
 }
