@@ -7,8 +7,7 @@ use std::{env, fmt, fs, io};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::Mutant;
-use smalti_sim::shrink::{kind_of, minimize};
-use smalti_sim::trace::digest;
+use smalti_sim::internal::{digest, kind_of, minimize};
 
 /// The cause of a failure in which two runs of an input differ.
 pub(crate) const NOT_DETERMINISTIC: &str = "the same input produced two different traces";

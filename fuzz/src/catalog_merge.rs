@@ -18,7 +18,7 @@ use smalti_base::Mutant;
 use smalti_base::id::Incarnation;
 use smalti_base::time::Duration;
 use smalti_discovery::{Aged, Command, RequestError, SyncMessage, VerifiedEntry};
-use smalti_sim::campaign::catch;
+use smalti_sim::internal::catch;
 
 use crate::Seed;
 use crate::actions::{Failure, ScheduleTarget};

@@ -37,7 +37,6 @@
 //! | [`faults`] | Fault plans and fault schedules |
 //! | [`history`] | Records of client operations and their outcomes |
 //! | [`linearizability`] | A linearizability checker that produces counterexamples |
-//! | [`shrink`] | Reduces a failing run to a minimal set of faults |
 //! | [`trace`] | A hash of all events, with checkpoints that locate a divergence |
 //! | [`rng`] | Labelled random streams that are derived from one seed |
 //! | [`time`] | Simulated time |
@@ -81,12 +80,16 @@
 #[cfg_attr(docsrs, doc(cfg(feature = "campaign")))]
 pub mod campaign;
 mod check;
+mod clock;
 pub mod cluster;
 mod coverage;
 pub mod disk;
 pub mod faults;
+mod hasher;
 pub mod history;
 mod intercept;
+#[doc(hidden)]
+pub mod internal;
 mod interrupt;
 mod isolation;
 pub mod linearizability;
@@ -103,7 +106,7 @@ pub mod rng;
 )]
 mod runner;
 mod seeds;
-pub mod shrink;
+mod shrink;
 #[cfg_attr(
     not(feature = "campaign"),
     expect(unreachable_pub, reason = "only the campaign module exports it")

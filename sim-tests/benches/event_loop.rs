@@ -7,8 +7,8 @@ use std::time::{Duration, Instant as Clock};
 use smalti_base::Machine;
 use smalti_base::time::Instant;
 use smalti_sim::NodeIndex;
+use smalti_sim::internal::digest;
 use smalti_sim::time::SimTime;
-use smalti_sim::trace::digest;
 use smalti_sim_tests::sans_io::{
     Context, Environment, EventLoop, LinkEvent, LinkId, LinkInput, Links,
 };

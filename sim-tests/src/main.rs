@@ -4,7 +4,7 @@ use std::io;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use smalti_sim::campaign::{self, exit_code, run_with_output};
+use smalti_sim::internal::{self, exit_code, run_with_output};
 use smalti_sim_tests::SCENARIOS;
 use smalti_sim_tests::mutants::{Mutants, mutants};
 
@@ -22,7 +22,7 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum CampaignCommand {
     #[command(flatten)]
-    Campaign(campaign::Command),
+    Campaign(internal::Command),
     /// Check that the scenarios detect deliberate bugs
     ///
     /// Disables the protocol's safety rules one at a time. For each rule, searches for a failing

@@ -14,11 +14,17 @@ pub type CellReader<T> = Reader<Cell<T>>;
 /// A read-write handle to a [`Cell`].
 pub type CellWriter<T> = Writer<Cell<T>>;
 
+/// A [client](super::CollectionClient) of a [`Cell`], which has no replica.
+pub type CellClient<T> = super::CollectionClient<Cell<T>>;
+
 /// A read-only handle to a [`Once`].
 pub type OnceReader<T> = Reader<Once<T>>;
 
 /// A read-write handle to a [`Once`].
 pub type OnceWriter<T> = Writer<Once<T>>;
+
+/// A [client](super::CollectionClient) of a [`Once`], which has no replica.
+pub type OnceClient<T> = super::CollectionClient<Once<T>>;
 
 roles!([T: Value] Cell<T>, "Cell", "u64", "limit");
 roles!([T: Value] Once<T>, "Once", "u64", "seed");

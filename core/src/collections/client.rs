@@ -29,6 +29,11 @@ use crate::groups::{Gateway, Queried, QueryError, ReadMode};
 /// [`Reader::strong`](super::Reader::strong), and transfer only the requested elements. They are
 /// cancel safe. A client has at most 4,096 concurrent reads.
 ///
+/// The methods of each kind of collection are listed at [`MapClient`](super::MapClient),
+/// [`SetClient`](super::SetClient), [`VecClient`](super::VecClient),
+/// [`PriorityQueueClient`](super::PriorityQueueClient), [`CellClient`](super::CellClient) and
+/// [`OnceClient`](super::OnceClient).
+///
 /// The gateway rejects a write with a key or a value that it cannot decode, with
 /// [`CommandError::Unencodable`](crate::groups::CommandError::Unencodable).
 ///
@@ -243,6 +248,7 @@ impl<C: Collection> Writer<C, Gateway> {
     }
 }
 
+/// The reads of a [`MapClient`](super::MapClient).
 impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     /// Returns the value of `key`. `Q` must have the same encoding as `K`.
     ///
@@ -369,6 +375,7 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
     }
 }
 
+/// The reads of a [`SetClient`](super::SetClient).
 impl<T: Key> Writer<Set<T>, Gateway> {
     /// Returns whether the set contains `item`. `Q` must have the same encoding as `T`.
     ///
@@ -422,6 +429,7 @@ impl<T: Key> Writer<Set<T>, Gateway> {
     }
 }
 
+/// The reads of a [`VecClient`](super::VecClient).
 impl<T: Value> Writer<super::Vec<T>, Gateway> {
     /// Returns the item at `index`.
     ///
@@ -468,6 +476,7 @@ impl<T: Value> Writer<super::Vec<T>, Gateway> {
     }
 }
 
+/// The reads of a [`PriorityQueueClient`](super::PriorityQueueClient).
 impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>, Gateway> {
     /// Returns the value of `key`. `Q` must have the same encoding as `K`.
     ///
@@ -490,6 +499,7 @@ impl<P: Key, K: Key, V: Value> Writer<PriorityQueue<P, K, V>, Gateway> {
     }
 }
 
+/// The reads of a [`CellClient`](super::CellClient).
 impl<T: Value> Writer<Cell<T>, Gateway> {
     /// Returns the value, if one has been written.
     ///
@@ -509,6 +519,7 @@ impl<T: Value> Writer<Cell<T>, Gateway> {
     }
 }
 
+/// The reads of a [`OnceClient`](super::OnceClient).
 impl<T: Value> Writer<Once<T>, Gateway> {
     /// Returns the value, if one has been written.
     ///

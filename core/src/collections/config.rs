@@ -32,9 +32,6 @@ pub(crate) const LOG_KIND: &str = "log 1";
 #[derive(Clone, Debug)]
 pub struct CollectionConfig {
     consensus: Option<Config>,
-    voters: Option<u32>,
-    min_voters: Option<u32>,
-    recover_after: Option<Duration>,
     pub(super) storage: Storage,
     pub(super) command_timeout: Duration,
     votes: bool,
@@ -52,9 +49,6 @@ impl Default for CollectionConfig {
     fn default() -> Self {
         Self {
             consensus: None,
-            voters: None,
-            min_voters: None,
-            recover_after: None,
             storage: Storage::InMemory,
             command_timeout: COMMAND_TIMEOUT,
             votes: true,
@@ -71,12 +65,19 @@ impl Default for CollectionConfig {
 }
 
 impl CollectionConfig {
-    /// Sets the consensus settings of this collection. The default is the
-    /// [node's settings](crate::network::Config::consensus).
+    /// Sets the consensus settings of this collection, such as its number of voters. They replace
+    /// the [node's settings](crate::network::Config::consensus), which are the default.
     ///
-    /// [`with_voters`](Self::with_voters), [`with_min_voters`](Self::with_min_voters) and
-    /// [`with_recover_after`](Self::with_recover_after) take precedence, regardless of the order of
-    /// the calls.
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::{ConsensusConfig, Storage};
+    ///
+    /// // A canary that is the only node to open the collection cannot write to it.
+    /// let config = CollectionConfig::default()
+    ///     .with_storage(Storage::Durable)
+    ///     .with_consensus_config(ConsensusConfig::default().with_min_voters(3));
+    /// ```
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.consensus = Some(config);
@@ -133,41 +134,6 @@ impl CollectionConfig {
         self
     }
 
-    /// Sets the maximum number of writers that vote. Writes require a majority of the voters, and
-    /// the oldest writers are preferred. The default is [`max_voters`](Config::max_voters) of the
-    /// consensus settings, which is 5.
-    #[must_use]
-    pub const fn with_voters(mut self, voters: u32) -> Self {
-        self.voters = Some(voters);
-        self
-    }
-
-    /// Sets the number of voters that a durable collection needs to accept writes: 1, 3 or 5. Three
-    /// voters guarantee two copies of each acknowledged write. The default is
-    /// [`min_voters`](Config::min_voters) of the consensus settings, which is 1.
-    ///
-    /// With fewer voters, writes fail with
-    /// [`NotEnoughVoters`](crate::groups::CommandError::NotEnoughVoters). Reads and readiness are
-    /// not affected. The collection fails to open if the number is invalid, exceeds the
-    /// [maximum](Self::with_voters), or is above 1 although the collection is in memory.
-    ///
-    /// Set the same number on all nodes, because the leader's setting decides.
-    ///
-    /// # Examples
-    /// ```
-    /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::Storage;
-    ///
-    /// // A canary that is the only node to open the collection cannot write to it.
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
-    /// let config = config.with_min_voters(3);
-    /// ```
-    #[must_use]
-    pub const fn with_min_voters(mut self, voters: u32) -> Self {
-        self.min_voters = Some(voters);
-        self
-    }
-
     /// Lets this node write without ever becoming a voter.
     ///
     /// Use this for short-lived workers, because any number of them can stop without affecting the
@@ -176,20 +142,6 @@ impl CollectionConfig {
     #[must_use]
     pub const fn without_vote(mut self) -> Self {
         self.votes = false;
-        self
-    }
-
-    /// Sets how long an in-memory collection that has
-    /// [lost quorum](crate::groups::GroupStatus::quorum_lost) waits before it
-    /// [recovers](crate::groups::GroupAdmin::recover) without the missing writers. Acknowledged
-    /// writes that only those writers stored are lost. A durable collection with this setting fails
-    /// to open, because only an operator may recover durable data.
-    ///
-    /// The default is [`recover_after`](Config::recover_after) of the consensus settings, which
-    /// disables automatic recovery.
-    #[must_use]
-    pub fn with_recover_after(mut self, timeout: Duration) -> Self {
-        self.recover_after = Some(timeout);
         self
     }
 
@@ -357,11 +309,7 @@ impl CollectionConfig {
 
     /// Returns the consensus settings on a node whose default settings are `default`.
     pub(crate) fn consensus(&self, default: &Config) -> Config {
-        let mut config = self.consensus.as_ref().unwrap_or(default).clone();
-        config.max_voters = self.voters.unwrap_or(config.max_voters);
-        config.min_voters = self.min_voters.unwrap_or(config.min_voters);
-        config.recover_after = self.recover_after.or(config.recover_after);
-        config
+        self.consensus.as_ref().unwrap_or(default).clone()
     }
 
     /// Derives the group key of the collection with this kind and id.
@@ -429,8 +377,6 @@ impl CollectionConfig {
 mod tests {
     use std::sync::Arc;
 
-    use smalti_consensus::InternalSettings;
-
     use super::*;
     use crate::network::isolated_runtime::IsolatedRuntime;
 
@@ -492,23 +438,6 @@ mod tests {
     }
 
     #[test]
-    fn setters_commute() {
-        let node = Config::default().with_log_window(1);
-        let own = Config::default().with_log_window(2);
-        let minute = Duration::from_secs(60);
-        let overrides = |config: CollectionConfig| config.with_voters(3).with_recover_after(minute);
-        let expected = |base: &Config| base.clone().with_max_voters(3).with_recover_after(minute);
-        let default = CollectionConfig::default;
-        for config in [
-            overrides(default()).with_consensus_config(own.clone()),
-            overrides(default().with_consensus_config(own.clone())),
-        ] {
-            assert_eq!(config.consensus(&node), expected(&own));
-        }
-        assert_eq!(overrides(default()).consensus(&node), expected(&node));
-    }
-
-    #[test]
     fn settings_that_the_storage_does_not_support_are_rejected() {
         let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
@@ -521,8 +450,11 @@ mod tests {
                 assert!(error.contains(setting), "{error}");
             }
         };
-        assert_rejected(durable.with_recover_after(COMMAND_TIMEOUT), "recover_after");
-        assert_rejected(CollectionConfig::default().with_min_voters(3), "min_voters");
+        let recovering = Config::default().with_recover_after(COMMAND_TIMEOUT);
+        assert_rejected(durable.with_consensus_config(recovering), "recover_after");
+        let three = Config::default().with_min_voters(3);
+        let in_memory = CollectionConfig::default().with_consensus_config(three);
+        assert_rejected(in_memory, "min_voters");
     }
 
     #[test]

@@ -178,7 +178,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// | Option | Method |
 /// | --- | --- |
 /// | `durable` | [`with_storage`](CollectionConfig::with_storage) |
-/// | `voters: N` | [`with_voters`](CollectionConfig::with_voters) |
+/// | `consensus: CONFIG` | [`with_consensus_config`](CollectionConfig::with_consensus_config) |
 /// | `without_vote` | [`without_vote`](CollectionConfig::without_vote) |
 /// | `join_only` | [`join_only`](CollectionConfig::join_only) |
 /// | `secret: KEY` | [`with_secret`](CollectionConfig::with_secret) |
@@ -196,7 +196,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///
 /// collection! {
 ///     /// The prices of products, in cents.
-///     pub Prices = collections::Map<String, u64>, "shop.prices", durable, voters: 3;
+///     pub Prices = collections::Map<String, u64>, "shop.prices", durable;
 /// }
 /// collection!(pub reader Visitors = collections::Set<String>, "shop.visitors");
 /// collection!(writer Audit = smalti::logs::Log<String>, "shop.audit", join_only);
@@ -262,7 +262,7 @@ macro_rules! collection {
     (@option $config:ident, durable) => { $config.with_storage($crate::groups::Storage::Durable) };
     (@option $config:ident, without_vote) => { $config.without_vote() };
     (@option $config:ident, join_only) => { $config.join_only() };
-    (@option $config:ident, voters: $value:expr) => { $config.with_voters($value) };
+    (@option $config:ident, consensus: $value:expr) => { $config.with_consensus_config($value) };
     (@option $config:ident, secret: $value:expr) => { $config.with_secret($value) };
     (@option $config:ident, write_secret: $value:expr) => { $config.with_write_secret($value) };
     (@option $config:ident, write_verifier: $value:expr) => { $config.with_write_verifier($value) };

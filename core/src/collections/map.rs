@@ -20,6 +20,9 @@ pub type MapReader<K, V> = Reader<Map<K, V>>;
 /// A read-write handle to a [`Map`].
 pub type MapWriter<K, V> = Writer<Map<K, V>>;
 
+/// A [client](super::CollectionClient) of a [`Map`], which has no replica.
+pub type MapClient<K, V> = super::CollectionClient<Map<K, V>>;
+
 roles!([K: Key, V: Value] Map<K, V>, "Map", "String, u64", "prices");
 
 impl<K: Key, V: Value> Reader<Map<K, V>> {

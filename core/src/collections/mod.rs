@@ -86,7 +86,7 @@ mod when;
 
 pub(crate) use access::{CollectionAccess, QueryReplies};
 pub use builder::{CollectionBuilder, Replicated};
-pub use cells::{CellReader, CellWriter, OnceReader, OnceWriter};
+pub use cells::{CellClient, CellReader, CellWriter, OnceClient, OnceReader, OnceWriter};
 pub use client::CollectionClient;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
@@ -95,17 +95,17 @@ pub(crate) use export::CollectionKind;
 pub use handle::{Reader, Writer};
 pub(crate) use keys::erased;
 pub use keys::{KeyBounds, Prefix};
-pub use map::{MapReader, MapWriter};
+pub use map::{MapClient, MapReader, MapWriter};
 pub(crate) use opened::{CollectionType, wait_until_joined};
-pub use queue::{PriorityQueueReader, PriorityQueueWriter};
-pub use set::{SetReader, SetWriter};
+pub use queue::{PriorityQueueClient, PriorityQueueReader, PriorityQueueWriter};
+pub use set::{SetClient, SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
     Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange, UndecodableValue,
     Value, VecChange,
 };
 pub use smalti_consensus::Version;
-pub use vec::{VecReader, VecWriter};
+pub use vec::{VecClient, VecReader, VecWriter};
 pub use view::CollectionView;
 pub use watch::{Changed, Lagged, Watch};
 pub use when::CollectionConditions;

@@ -18,6 +18,9 @@ pub type PriorityQueueReader<P, K, V> = Reader<PriorityQueue<P, K, V>>;
 /// A read-write handle to a [`PriorityQueue`].
 pub type PriorityQueueWriter<P, K, V> = Writer<PriorityQueue<P, K, V>>;
 
+/// A [client](super::CollectionClient) of a [`PriorityQueue`], which has no replica.
+pub type PriorityQueueClient<P, K, V> = super::CollectionClient<PriorityQueue<P, K, V>>;
+
 roles!(
     [P: Key, K: Key, V: Value] PriorityQueue<P, K, V>, "PriorityQueue", "u8, u64, String", "jobs"
 );

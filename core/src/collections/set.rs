@@ -15,6 +15,9 @@ pub type SetReader<T> = Reader<Set<T>>;
 /// A read-write handle to a [`Set`].
 pub type SetWriter<T> = Writer<Set<T>>;
 
+/// A [client](super::CollectionClient) of a [`Set`], which has no replica.
+pub type SetClient<T> = super::CollectionClient<Set<T>>;
+
 roles!([T: Key] Set<T>, "Set", "String", "users");
 
 impl<T: Key> Reader<Set<T>> {

@@ -13,6 +13,9 @@ pub type VecReader<T> = Reader<Vec<T>>;
 /// A read-write handle to a [`Vec`].
 pub type VecWriter<T> = Writer<Vec<T>>;
 
+/// A [client](super::CollectionClient) of a [`Vec`], which has no replica.
+pub type VecClient<T> = super::CollectionClient<Vec<T>>;
+
 roles!([T: Value] Vec<T>, "Vec", "String", "log");
 
 impl<T: Value> Reader<Vec<T>> {

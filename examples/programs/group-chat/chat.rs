@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smalti::collections::Stopped;
 use smalti::collections::{CollectionConfig, Vec as List, VecWriter, WriteError};
+use smalti::groups::ConsensusConfig;
 use smalti::leases::Leases;
 use smalti::{Network, PeerId, StoreId, unique_id};
 
@@ -45,7 +46,8 @@ impl Chat {
     ) -> Result<Self, Box<dyn Error + Send + Sync>> {
         // Recover automatically if the quorum is lost, because participants that were killed may
         // never return.
-        let config = CollectionConfig::default().with_recover_after(Duration::from_secs(2));
+        let consensus = ConsensusConfig::default().with_recover_after(Duration::from_secs(2));
+        let config = CollectionConfig::default().with_consensus_config(consensus);
         let users = Leases::builder(network, USERS)
             .with_config(config.clone())
             .online_writer()

@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::state::Run;
 use crate::NodeIndex;
 use crate::faults::{Fault, FaultEvent, LinkFaults};
+use crate::hasher::digest;
 use crate::time::SimTime;
-use crate::trace::{EventKind, digest};
+use crate::trace::EventKind;
 
 /// The handle with which a [script](super::Simulation::script) waits and injects faults.
 ///

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use crate::NodeIndex;
-use crate::faults::{Fault, FaultLayer};
+use crate::faults::Fault;
+use crate::faults::layer::FaultLayer;
 
 /// The component that a fault affects. Effects on a component are attributed to the latest fault
 /// that targeted it.

@@ -11,10 +11,10 @@ use super::current::CurrentRun;
 use super::injector::Trigger;
 use super::state::{BootId, HostState, RunState};
 use crate::NodeIndex;
+use crate::hasher::digest;
 use crate::runner::Milestone;
 use crate::time::SimTime;
 use crate::timeline::{Recording, TimelineItemKind};
-use crate::trace::digest;
 
 /// The information that a run derives from the events of its nodes.
 #[derive(Default)]

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::current::CurrentRun;
 use crate::NodeIndex;
+use crate::hasher::digest;
 use crate::time::SimTime;
-use crate::trace::{EventKind, digest};
+use crate::trace::EventKind;
 
 /// The pseudo host index of the script.
 pub(crate) const SCRIPT: NodeIndex = NodeIndex(u32::MAX);

@@ -25,8 +25,9 @@ use super::local_discovery::{NoDiscovery, SimLocalDiscovery};
 use super::state::{BootId, Run};
 use super::waiting::sleep;
 use super::{deployment, quic, stores};
+use crate::hasher::digest;
 use crate::time::{SimTime, whole_millis};
-use crate::trace::{EventKind, digest};
+use crate::trace::EventKind;
 
 /// The runtime of one boot of a host.
 ///

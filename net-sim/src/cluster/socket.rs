@@ -9,8 +9,9 @@ use smalti_core::runtime::BindError;
 
 use super::state::{BootId, Run, RunState};
 use crate::NodeIndex;
-use crate::faults::Copies;
-use crate::trace::{EventKind, TraceHasher};
+use crate::faults::layer::Copies;
+use crate::hasher::TraceHasher;
+use crate::trace::EventKind;
 
 /// An open port of a host. A crash of the host closes the port, even if the socket still exists.
 pub(super) struct Socket {

@@ -24,12 +24,15 @@ use super::observations::Observations;
 use super::operations::Operations;
 use super::phases::Phase;
 use super::wire::Wire;
+use crate::clock::NodeClock;
 use crate::disk::SimDisk;
-use crate::faults::{Fault, FaultEvent, FaultLayer};
+use crate::faults::layer::FaultLayer;
+use crate::faults::{Fault, FaultEvent};
+use crate::hasher::digest;
 use crate::names::HostNameMap;
 use crate::rng::Streams;
-use crate::time::{NodeClock, SimTime};
-use crate::trace::{EventKind, Trace, digest};
+use crate::time::SimTime;
+use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
 
 /// A handle to the state of a run. All hosts share the state and run in turn on one thread.

@@ -7,8 +7,9 @@ use smalti_base::id::{NetworkId, SecretKey};
 
 use super::simulation::Simulation;
 use super::state::{HostState, RunState};
+use crate::clock::NodeClock;
 use crate::disk::DiskImage;
-use crate::time::{EPOCH, NodeClock, SimTime};
+use crate::time::{EPOCH, SimTime};
 
 /// The final state of a run's hosts: their disks, the keys on those disks, and their wall clocks.
 ///

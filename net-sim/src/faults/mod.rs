@@ -30,7 +30,7 @@
 //!   faults, such as packet loss, last for the whole run.
 
 mod episodes;
-mod layer;
+pub(crate) mod layer;
 mod plan;
 
 use std::fmt;
@@ -38,8 +38,6 @@ use std::time::Duration;
 
 // Smalti's own scenarios also apply the network faults to state machines without sockets.
 #[cfg(any(test, feature = "testing"))]
-pub use layer::Transmission;
-pub use layer::{Copies, FaultLayer};
 pub use plan::{Churn, FaultPlan};
 pub(crate) use plan::{Episode, Targets, reset_clocks};
 use serde::{Deserialize, Serialize};

@@ -34,9 +34,10 @@ use std::time::Duration;
 use rand::Rng;
 
 pub(crate) use self::notice::print_notice_once;
+use crate::clock::NodeClock;
 use crate::cluster::try_now;
 use crate::rng::Streams;
-use crate::time::{NodeClock, SimTime};
+use crate::time::SimTime;
 
 /// The reading of the monotonic clock at the start of a run. Applications subtract durations from
 /// an `Instant`, so it must not be close to zero.

@@ -10,9 +10,10 @@ use std::sync::Once;
 use std::thread;
 
 use super::{Clocks, RANDOM, Readings, SeededRandomness};
+use crate::clock::NodeClock;
 use crate::interrupt::print_uncaptured;
 use crate::isolation::child;
-use crate::time::{NodeClock, SimTime};
+use crate::time::SimTime;
 
 const NOTICE: &str = "smalti-sim: `std::time`, the order of `HashMap` and the randomness of the \
     operating system are not simulated, so a seed may miss a bug or fail to replay";

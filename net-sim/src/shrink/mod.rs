@@ -6,7 +6,7 @@
 //! # Examples
 //!
 //! ```
-//! use smalti_sim::shrink::{kind_of, minimize};
+//! use smalti_sim::internal::{kind_of, minimize};
 //!
 //! let run = |keys: &[u32]| keys.contains(&7).then(|| format!("lost 1 of {} keys", keys.len()));
 //! let keys: Vec<u32> = (0..100).collect();
@@ -45,7 +45,7 @@ pub(crate) mod search;
 ///
 /// ```
 /// let fails = |items: &[u32]| items.contains(&7) && items.contains(&40);
-/// let left = smalti_sim::shrink::minimize((0..100).collect(), fails);
+/// let left = smalti_sim::internal::minimize((0..100).collect(), fails);
 /// assert_eq!(left, [7, 40]);
 /// ```
 pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
@@ -86,7 +86,7 @@ pub fn minimize<T: Clone>(mut all: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) 
 /// # Examples
 ///
 /// ```
-/// use smalti_sim::shrink::kind_of;
+/// use smalti_sim::internal::kind_of;
 ///
 /// assert_eq!(kind_of("n4 lost 17 writes"), "# lost # writes");
 /// ```

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use smalti_base::Mutant;
 use smalti_sim::Seeds;
-use smalti_sim::campaign::{
-    Options, Scenario, ShrunkRun, Stopwatch, UsageError, for_each_seed, run_seed, shrink_failure,
+use smalti_sim::campaign::{Options, Scenario};
+use smalti_sim::internal::{
+    ShrunkRun, Stopwatch, UsageError, for_each_seed, run_seed, shrink_failure,
 };
 
 use super::{Mutants, usage_error};

@@ -9,7 +9,7 @@ use std::num::{NonZeroU64, NonZeroUsize};
 
 use clap::Args;
 pub use hunt::mutants;
-use smalti_sim::campaign::UsageError;
+use smalti_sim::internal::UsageError;
 
 /// The arguments of `campaign mutants`.
 #[derive(Clone, Debug, Args)]

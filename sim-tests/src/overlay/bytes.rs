@@ -5,7 +5,7 @@ use std::hash::Hasher;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_sim::trace::TraceHasher;
+use smalti_sim::internal::TraceHasher;
 
 /// Returns the digest of the encoding of `message`, for the trace.
 pub(super) fn digest(message: &impl Serialize) -> u64 {

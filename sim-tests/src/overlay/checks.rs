@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use smalti_discovery::Catalog;
 use smalti_sim::NodeIndex;
-use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent};
+use smalti_sim::internal::catch;
 use smalti_sim::time::SimTime;
 
 use super::coverage_points;

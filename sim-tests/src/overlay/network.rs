@@ -12,7 +12,7 @@ use smalti_discovery::{
 };
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::Streams;
-use smalti_sim::{NodeIndex, trace};
+use smalti_sim::{NodeIndex, internal};
 
 use super::gossip::Gossip;
 use super::membership::OverlayMembers;
@@ -298,23 +298,25 @@ impl Environment<Node> for OverlayEnvironment {
 
     fn digest(input: &Input) -> u64 {
         match input {
-            Input::Connected(peer) => trace::digest(&(1u8, peer)),
-            Input::ConnectFailed(peer) => trace::digest(&(2u8, peer)),
-            Input::Disconnected(peer) => trace::digest(&(3u8, peer)),
-            Input::Message { from, message } => trace::digest(&(4u8, from, bytes::digest(message))),
-            Input::SyncOpened { session, peer } => trace::digest(&(5u8, session, peer)),
-            Input::SyncMessage { session, message } => {
-                trace::digest(&(6u8, session, bytes::digest(message)))
+            Input::Connected(peer) => internal::digest(&(1u8, peer)),
+            Input::ConnectFailed(peer) => internal::digest(&(2u8, peer)),
+            Input::Disconnected(peer) => internal::digest(&(3u8, peer)),
+            Input::Message { from, message } => {
+                internal::digest(&(4u8, from, bytes::digest(message)))
             }
-            Input::SyncClosed { session, .. } => trace::digest(&(7u8, session)),
-            Input::Wall(wall) => trace::digest(&(8u8, wall)),
-            Input::Rtt { peer, sample } => trace::digest(&(9u8, peer, sample)),
-            Input::Request { request, .. } => trace::digest(&(10u8, request)),
+            Input::SyncOpened { session, peer } => internal::digest(&(5u8, session, peer)),
+            Input::SyncMessage { session, message } => {
+                internal::digest(&(6u8, session, bytes::digest(message)))
+            }
+            Input::SyncClosed { session, .. } => internal::digest(&(7u8, session)),
+            Input::Wall(wall) => internal::digest(&(8u8, wall)),
+            Input::Rtt { peer, sample } => internal::digest(&(9u8, peer, sample)),
+            Input::Request { request, .. } => internal::digest(&(10u8, request)),
             Input::Identified {
                 placeholder: stand_in,
                 peer,
-            } => trace::digest(&(11u8, stand_in, peer)),
-            Input::Handshake { peer, rtt } => trace::digest(&(12u8, peer, rtt)),
+            } => internal::digest(&(11u8, stand_in, peer)),
+            Input::Handshake { peer, rtt } => internal::digest(&(12u8, peer, rtt)),
         }
     }
 

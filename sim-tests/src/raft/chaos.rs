@@ -2,8 +2,8 @@
 //! checks with which every Raft scenario ends.
 
 use rand::Rng;
-use smalti_sim::campaign::catch;
 use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule};
+use smalti_sim::internal::catch;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
 

@@ -20,9 +20,9 @@ use smalti_consensus::{
 };
 use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::Fault;
+use smalti_sim::internal::digest;
 use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
-use smalti_sim::trace::digest;
 use smalti_sim::{NodeIndex, OperationId};
 
 use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};

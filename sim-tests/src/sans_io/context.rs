@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use smalti_base::time::{Instant, WallTime};
 use smalti_sim::NodeIndex;
-use smalti_sim::faults::FaultLayer;
+use smalti_sim::internal::{FaultLayer, NodeClock};
 use smalti_sim::rng::Streams;
-use smalti_sim::time::{NodeClock, SimTime};
+use smalti_sim::time::SimTime;
 use smalti_sim::trace::{EventKind, Trace};
 
 use super::queue::EventQueue;

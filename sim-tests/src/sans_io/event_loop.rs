@@ -6,10 +6,11 @@ use std::time::Duration;
 use smalti_base::Machine;
 use smalti_base::time::Instant;
 use smalti_sim::NodeIndex;
-use smalti_sim::faults::{Fault, FaultEvent, FaultLayer, FaultSchedule, LinkFaults};
+use smalti_sim::faults::{Fault, FaultEvent, FaultSchedule, LinkFaults};
+use smalti_sim::internal::{FaultLayer, NodeClock, digest};
 use smalti_sim::rng::Streams;
-use smalti_sim::time::{NodeClock, SimTime};
-use smalti_sim::trace::{EventKind, Trace, digest};
+use smalti_sim::time::SimTime;
+use smalti_sim::trace::{EventKind, Trace};
 
 use super::context::{NodeStatus, Scheduled};
 use super::queue::EventQueue;

@@ -122,7 +122,7 @@ pub trait Environment<M: Machine> {
         let _ = (node, machine, context);
     }
 
-    /// Returns the digest of `input` for the trace. Use [`smalti_sim::trace::digest`] for any type
+    /// Returns the digest of `input` for the trace. Use [`smalti_sim::internal::digest`] for any type
     /// that implements `Hash`.
     fn digest(input: &M::Input) -> u64;
 

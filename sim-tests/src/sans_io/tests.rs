@@ -7,9 +7,10 @@ use smalti_base::Machine;
 use smalti_base::time::Instant;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultPlan, FaultSchedule, LinkFaults};
+use smalti_sim::internal::digest;
 use smalti_sim::rng::{Streams, below};
 use smalti_sim::time::SimTime;
-use smalti_sim::trace::{Trace, digest};
+use smalti_sim::trace::Trace;
 
 use super::*;
 

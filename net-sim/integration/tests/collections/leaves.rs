@@ -156,7 +156,7 @@ fn a_failover_creates_no_bonds_between_readers() {
 }
 
 fn assert_recovers_from_the_best_reader(config: ConsensusConfig) {
-    let config = with(config).with_recover_after(SECOND);
+    let config = with(config.with_recover_after(SECOND));
     run(3, &config, 3, &config, |control, cluster| async move {
         control.partition(WRITERS, ["r0", "r1"]);
         cluster.writer("w0").insert(1, 1).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use smalti_core::collections::{CollectionConfig, Map};
-use smalti_core::groups::{Retention, Storage};
+use smalti_core::groups::{ConsensusConfig, Retention, Storage};
 use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::{
@@ -23,7 +23,7 @@ use crate::log::warnings;
 const TTL: Duration = Duration::from_secs(3);
 
 collection!(Audit = Log<u32>, "audit", retention: Retention::default().max_messages(5));
-collection!(Locks = Leases<u32>, "locks", time_to_live: TTL, voters: 3);
+collection!(Locks = Leases<u32>, "locks", time_to_live: TTL);
 
 fn with_disk(builder: NetworkBuilder) -> NetworkBuilder {
     builder.with_data_dir("data")
@@ -61,7 +61,8 @@ fn a_second_open_shares_the_collection_only_if_types_and_settings_are_equal() {
         assert_eq!(second.insert(1, 11).await?.output, Some(10));
 
         assert_already_open(Map::<u32, String>::writer(&network, "map").await);
-        let other = CollectionConfig::default().with_voters(1);
+        let one = ConsensusConfig::default().with_max_voters(1);
+        let other = CollectionConfig::default().with_consensus_config(one);
         assert_already_open(open().with_config(other).writer().await);
         Ok(())
     }

@@ -8,7 +8,7 @@ use smalti_core::collections::{self, Cell, Once, PriorityQueue};
 use smalti_core::declare::{
     CollectionDef, CollectionWriter, FunctionDef, StreamConsumer, StreamDef, StreamProducer,
 };
-use smalti_core::groups::WriteKey;
+use smalti_core::groups::{ConsensusConfig, WriteKey};
 use smalti_core::streams::Backoff;
 use smalti_core::{
     FunctionId, GroupKey, Network, StoreId, StreamId, collection, function, stream, unique_id,
@@ -42,7 +42,7 @@ function!(Work = fn(u64) -> u64, FUNCTION, max_concurrent: 2, timeout: 5 * SECON
 function!(Picky = fn(u64) -> u64, NAME, handler require: |_| false, timeout: 5 * SECOND);
 
 collection!(Public = Cell<u64>, STORE,);
-collection!(Private = Cell<u64>, NAME, secret: GroupKey::from_bytes([1; 32]), voters: 3,);
+collection!(Private = Cell<u64>, NAME, secret: GroupKey::from_bytes([1; 32]), consensus: ConsensusConfig::default(),);
 collection!(ReadOnly = Cell<u64>, STORE, write_verifier: WriteKey::named("a").verifier(), without_vote);
 collection!(Writable = Cell<u64>, STORE, write_secret: WriteKey::named("a"));
 

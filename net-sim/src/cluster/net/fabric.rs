@@ -17,8 +17,9 @@ use turmoil_net::{
 use crate::NodeIndex;
 use crate::cluster::addresses::first_address_of;
 use crate::cluster::state::{BootId, RunState};
+use crate::hasher::digest;
 use crate::time::SimTime;
-use crate::trace::{EventKind, digest};
+use crate::trace::EventKind;
 
 /// The size of a connection's receive buffer in bytes.
 pub(super) const RECEIVE_BUFFER: usize = 64 * 1024;

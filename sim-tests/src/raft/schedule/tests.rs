@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use smalti_base::Mutant;
 use smalti_consensus::{Config, Storage};
-use smalti_sim::campaign::shrink_failure;
+use smalti_sim::internal::shrink_failure;
 
 use super::action::{ActionKind, ActionTarget, Span, Trigger};
 use super::setup::InitialState;

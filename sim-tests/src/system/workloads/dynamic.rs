@@ -62,9 +62,11 @@ impl DynamicWorkload {
     pub(super) fn new(run: SystemRun, prefix: &'static str) -> Self {
         let setup = &run.setup;
         let config = match prefix {
-            TENANTS => setup
-                .collection_config()
-                .with_min_voters(1 + 2 * u32::from(run.roll(2) == 1 && setup.is_durable())),
+            TENANTS => {
+                let min_voters = 1 + 2 * u32::from(run.roll(2) == 1 && setup.is_durable());
+                let consensus = setup.consensus_config().with_min_voters(min_voters);
+                setup.collection_config().with_consensus_config(consensus)
+            }
             // A group that requires tickets has no passive members, which a rollback relies on.
             _ => setup.access.without_tickets().writer(setup.open_config()),
         };

@@ -72,7 +72,10 @@ impl OwnershipWorkload {
         let config = self.0.setup.collection_config();
         let config = config.with_command_timeout(self.0.duration(SECOND, 5 * SECOND));
         match variant {
-            Variant::ThreeVoters => config.with_voters(3),
+            Variant::ThreeVoters => {
+                let consensus = self.0.setup.consensus_config().with_max_voters(3);
+                config.with_consensus_config(consensus)
+            }
             _ => config,
         }
     }

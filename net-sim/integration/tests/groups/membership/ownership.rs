@@ -2,7 +2,7 @@
 
 use smalti_core::ErrorKind;
 use smalti_core::collections::{CollectionConfig, Map};
-use smalti_core::groups::{QueryError, Retention, Stopped};
+use smalti_core::groups::{ConsensusConfig, QueryError, Retention, Stopped};
 use smalti_core::logs::Log;
 use smalti_core::tickets::{Holder, TicketPredicate, TicketValidator};
 
@@ -40,7 +40,8 @@ fn a_conflict_names_both_values_and_has_no_effect() {
         let node = shop.node("shop-0");
         let overlap = node.host::<Map<String, u32>>("tenant/a", durable());
         let strings = Map::<String, u32>::builder(&node, ACME).with_config(durable());
-        let three = Numbers::builder(&node, ORDERS).with_config(durable().with_voters(3));
+        let three = durable().with_consensus_config(ConsensusConfig::default().with_max_voters(3));
+        let three = Numbers::builder(&node, ORDERS).with_config(three);
         for (error, expected) in [
             (overlap.err(), "overlapping prefix 'tenant/'"),
             (strings.writer().await.err(), "<u32, u32>`, but `"),

@@ -1,0 +1,20 @@
+//! The parts of the simulator that Smalti's own tests and fuzz targets use. They are not part of
+//! the public API, and may change in any release.
+
+#[cfg(feature = "campaign")]
+pub use crate::campaign::{
+    arguments::Command,
+    driver::{Campaign, UsageError, exit_code, run_with_output},
+    shrink::shrink_failure,
+};
+pub use crate::clock::NodeClock;
+pub use crate::faults::layer::{Copies, FaultLayer, Transmission};
+pub use crate::hasher::{TraceHasher, digest};
+pub use crate::shrink::{kind_of, minimize};
+#[cfg(feature = "campaign")]
+pub use crate::{
+    cluster::panics::catch,
+    runner::{Finished, for_each_seed, run_seed},
+    shrink::search::ShrunkRun,
+    stopwatch::Stopwatch,
+};
