@@ -2,8 +2,8 @@
 
 use std::hash::Hasher;
 
-/// A hasher for the payloads of a [`Trace`](crate::trace::Trace), with the same result on every 64-bit platform and in
-/// every process.
+/// A hasher for the payloads of a [`Trace`](crate::trace::Trace), with the same result on every
+/// 64-bit platform and in every process.
 ///
 /// The type implements [`Hasher`], so any value that implements `Hash` can be digested.
 ///

@@ -66,7 +66,7 @@ mod leaving;
 enum Urgency {
     /// Its content has changed.
     Urgent,
-    /// It only shows that the node is alive.
+    /// The renewal only shows that the node is alive.
     Routine,
 }
 

@@ -22,12 +22,12 @@ use smalti_consensus::Version;
 use super::view::ErasedView;
 use crate::watch;
 
-/// What the first reader does while the member holds the state machine.
+/// The behaviour of the first reader while the member holds the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Readers {
-    /// It uses a view that was created beforehand, because the command may be long.
+    /// Uses a view that was created beforehand, because the command may be long.
     UseView,
-    /// It waits, which saves the cost of a view.
+    /// Waits, which saves the cost of a view.
     Wait,
 }
 

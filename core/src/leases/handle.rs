@@ -31,12 +31,12 @@ const TTL_MIN: Duration = Duration::from_millis(100);
 /// The delay after which a request that could not be committed is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// What a request does if its key is held.
+/// The behaviour of a request whose key is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IfHeld {
-    /// It waits in the queue of the key.
+    /// Waits in the queue of the key.
     Wait,
-    /// It returns without a lease.
+    /// Returns without a lease.
     Return,
 }
 

@@ -298,13 +298,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Appends `message` unless the log has recently seen `id`, like `Nats-Msg-Id` in JetStream.
     ///
     /// Within the [duplicate window](Retention::expire_ids_after) after the first append, which is
-    /// two minutes by default, a repeated id appends nothing and returns the first offset. A request
-    /// can therefore be retried at any node, also across failovers and restarts. The log compares
-    /// neither the messages nor their [keys](Self::with_key). An id can have any length.
+    /// two minutes by default, a repeated id appends nothing and returns the first offset. A
+    /// request can therefore be retried at any node, also across failovers and restarts. The log
+    /// compares neither the messages nor their [keys](Self::with_key). An id can have any length.
     ///
     /// # Errors
-    /// - [`TooManyIds`](LogRefusal::TooManyIds) if `id` is new, and the window already has a million
-    ///   ids. By default, this limits the sustained rate to 8,333 ids per second.
+    /// - [`TooManyIds`](LogRefusal::TooManyIds) if `id` is new, and the window already has a
+    ///   million ids. By default, this limits the sustained rate to 8,333 ids per second.
     /// - [`EmptyId`](LogRefusal::EmptyId) if `id` is empty.
     /// - [`LogError::Command`] under the same conditions as in [`append`](Self::append).
     ///

@@ -55,9 +55,9 @@ const SEND_BATCH_LEN: usize = 256;
 /// are transmitted automatically, so flushing has no effect.
 ///
 /// When the last handle is dropped or closed, the stream is no longer announced, and a new producer
-/// of the stream can be built immediately. `SinkExt::close` waits while the consumers make progress,
-/// and fails if it discards messages. After a drop, consumers have 5 s to receive the queued
-/// messages.
+/// of the stream can be built immediately. `SinkExt::close` waits while the consumers make
+/// progress, and fails if it discards messages. After a drop, consumers have 5 s to receive the
+/// queued messages.
 ///
 /// # Cancel safety
 /// If the future of `SinkExt::close` is dropped after its first poll, the handle is closed and the

@@ -122,8 +122,8 @@ pub trait Environment<M: Machine> {
         let _ = (node, machine, context);
     }
 
-    /// Returns the digest of `input` for the trace. Use [`smalti_sim::internal::digest`] for any type
-    /// that implements `Hash`.
+    /// Returns the digest of `input` for the trace. Use [`smalti_sim::internal::digest`] for any
+    /// type that implements `Hash`.
     fn digest(input: &M::Input) -> u64;
 
     /// Formats `input` for a recorded trace. Returns an empty string by default.

@@ -236,8 +236,8 @@ pub enum LogRefusal {
     /// The id of the message is empty.
     #[error("the id of a message must not be empty")]
     EmptyId,
-    /// The log already has a million ids within its duplicate window. It accepts a new id as soon as
-    /// the oldest one has expired.
+    /// The log already has a million ids within its duplicate window. It accepts a new id as soon
+    /// as the oldest one has expired.
     #[error(
         "the log has the maximum of {IDS_MAX} ids; retry later, or shorten the duplicate window"
     )]

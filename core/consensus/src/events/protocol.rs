@@ -10,7 +10,8 @@ use smalti_base::time::WallTime;
 use crate::clients::GatewayRefusal;
 use crate::{EventBatch, EventDigest, EventPosition};
 
-/// The events that a [filter](crate::clients::KeyFilter) has selected from consecutive offsets of one epoch.
+/// The events that a [filter](crate::clients::KeyFilter) has selected from consecutive offsets of
+/// one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilteredEvents {
     /// The first scanned offset.

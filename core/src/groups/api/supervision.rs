@@ -104,7 +104,7 @@ impl Refusal {
     }
 }
 
-/// Returns what the supervisor must know of a member's status.
+/// Returns the input that informs the supervisor of a member's status.
 fn input_from_status(joined: &JoinedGroup) -> Option<Input> {
     let status = joined.status.borrow();
     if status.stopped.is_some() {

@@ -18,7 +18,7 @@ const DELETIONS_MAX: usize = 256;
 /// The default memory budget in bytes.
 pub(crate) const CACHE_BYTES: u64 = 32 << 20;
 
-/// What the snapshots of one group require of the disk.
+/// The requirements of one group's snapshots on the disk.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SnapshotNeeds {
     /// The index of the snapshot that the group is saving.

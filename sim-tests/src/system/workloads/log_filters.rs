@@ -1,5 +1,5 @@
-//! Checks that the filtered consumers of a log receive exactly the matching messages, and that their
-//! positions pass the others.
+//! Checks that the filtered consumers of a log receive exactly the matching messages, and that
+//! their positions pass the others.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

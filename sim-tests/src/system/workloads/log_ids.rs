@@ -1,5 +1,5 @@
-//! The model of a log's duplicate window. All hosts repeat the same requests, each time with another
-//! message, so that the message at an offset shows which attempt the log has stored.
+//! The model of a log's duplicate window. All hosts repeat the same requests, each time with
+//! another message, so that the message at an offset shows which attempt the log has stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
