@@ -8,7 +8,9 @@ pub use crate::campaign::{
     shrink::shrink_failure,
 };
 pub use crate::clock::NodeClock;
-pub use crate::faults::layer::{Copies, FaultLayer, Transmission};
+#[cfg(any(test, feature = "testing"))]
+pub use crate::faults::layer::Transmission;
+pub use crate::faults::layer::{Copies, FaultLayer};
 pub use crate::hasher::{TraceHasher, digest};
 pub use crate::shrink::{kind_of, minimize};
 #[cfg(feature = "campaign")]

@@ -36,8 +36,6 @@ mod plan;
 use std::fmt;
 use std::time::Duration;
 
-// Smalti's own scenarios also apply the network faults to state machines without sockets.
-#[cfg(any(test, feature = "testing"))]
 pub use plan::{Churn, FaultPlan};
 pub(crate) use plan::{Episode, Targets, reset_clocks};
 use serde::{Deserialize, Serialize};
