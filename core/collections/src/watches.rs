@@ -197,7 +197,9 @@ struct Watcher {
 
 impl Watcher {
     fn first_with_item(&self) -> Option<u64> {
-        self.ready.first().or(self.reached.first()).copied()
+        // The oldest watch comes first, so that busy watches cannot starve the others.
+        let firsts = [self.ready.first(), self.reached.first()];
+        firsts.into_iter().flatten().min().copied()
     }
 }
 
@@ -284,7 +286,7 @@ impl WatchTable {
         }
     }
 
-    /// Returns a watch of a watcher that may have an item.
+    /// Returns the oldest watch of a watcher that may have an item.
     #[must_use]
     pub fn first_ready(&self, id: WatcherId) -> Option<WatchId> {
         Some(id.watch(self.watchers.get(&id)?.first_with_item()?))

@@ -286,6 +286,11 @@ impl SharedSnapshot {
         let is_first = target.is_some() && !std::mem::replace(&mut state.has_had_target, true);
         let woken = is_first.then(|| state.advance_version());
         drop(state);
+        self.with_watches(|table, published| {
+            if let Some(published) = published {
+                table.settle(id, published.changes);
+            }
+        });
         woken.into_iter().flatten().for_each(Waker::wake);
     }
 
