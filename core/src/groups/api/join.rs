@@ -177,9 +177,7 @@ impl JoinOptions {
         })?;
 
         let node = &self.groups.0;
-        let status = machine.status();
-        let has_data = status.generation.is_some() || status.flags.is_suspended;
-        if status.flags.is_suspended {
+        if machine.status().flags.is_suspended {
             // An empty group would replace the damaged data without an operator's consent.
             node.creation.send(group, GroupInput::JoinOnly(true));
         }
@@ -242,9 +240,6 @@ impl JoinOptions {
         let member = Arc::new(self.member(&registration, &parts, event_store, shared));
         if let Some(joined) = self.groups.members().get_mut(&group) {
             joined.running = Some(member.clone());
-        }
-        if has_data {
-            self.groups.supervise(group, supervisor::Input::HasData);
         }
         // The worker may end immediately, which must not precede this input.
         self.groups.supervise(group, supervisor::Input::Started);

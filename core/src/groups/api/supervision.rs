@@ -105,12 +105,13 @@ impl Refusal {
 }
 
 /// Returns the input that informs the supervisor of a member's status.
-fn input_from_status(joined: &JoinedGroup) -> Option<Input> {
+fn input_from_status(joined: &JoinedGroup) -> Input {
     let status = joined.status.borrow();
     if status.stopped.is_some() {
-        return Some(Input::Stopping);
+        return Input::Stopping;
     }
-    (status.generation.is_some() || status.flags.is_suspended).then_some(Input::HasData)
+    let has_data = status.generation.is_some() || status.flags.is_suspended;
+    Input::Status { has_data }
 }
 
 impl Groups {
@@ -122,7 +123,7 @@ impl Groups {
         self.with_supervisor(|supervisor| {
             // A decision must not be older than the status. For example, an application that has
             // seen its member stop must not be given that member again.
-            if let Some(news) = self.members().get(&group).and_then(input_from_status) {
+            if let Some(news) = self.members().get(&group).map(input_from_status) {
                 supervisor.handle(group, news);
             }
             supervisor.handle(group, input);

@@ -61,8 +61,11 @@ pub(super) enum Input {
     Released(ClaimId),
     /// The member of the last [`Decision::Start`] is running.
     Started,
-    /// The member has joined a generation, or has found damaged data.
-    HasData,
+    /// The member's current status.
+    Status {
+        /// Whether the member belongs to a generation, or has found damaged data.
+        has_data: bool,
+    },
     /// The member has stopped, but has not released its resources yet.
     Stopping,
     /// The member has released its resources.
@@ -154,7 +157,7 @@ struct Member {
     preference: Option<LeadershipPreference>,
     is_passive: bool,
     is_hosted: bool,
-    /// See [`Input::HasData`].
+    /// See [`Input::Status`].
     has_data: bool,
     /// Whether the member has ended with [`Ending::Refused`].
     is_refused: bool,
@@ -239,7 +242,7 @@ impl MemberSupervisor {
             (_, None) => {}
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
             (Input::Started, Some(member)) => member.phase = Phase::Running,
-            (Input::HasData, Some(member)) => member.has_data = true,
+            (Input::Status { has_data }, Some(member)) => member.has_data = has_data,
             (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
                 member.phase = Phase::Stopping;
             }

@@ -525,9 +525,11 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
             supervisor.poll_output();
             // The request waits, because the member is still starting.
             supervisor.handle(GROUP, request(1, Joiner::Application, wanted.clone()));
+            // A member loses its data if the group is deleted.
+            supervisor.handle(GROUP, Input::Status { has_data: true });
+            supervisor.handle(GROUP, Input::Status { has_data });
             let mut expected = Output::Restart;
             if has_data {
-                supervisor.handle(GROUP, Input::HasData);
                 expected = Output::Answer(ClaimId(1), Decision::Refuse(refusal.clone()));
             }
             supervisor.handle(GROUP, Input::Started);
