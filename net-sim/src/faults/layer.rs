@@ -40,7 +40,8 @@ pub struct Transmission {
 /// # Examples
 /// ```
 /// use smalti_sim::NodeIndex;
-/// use smalti_sim::faults::{Fault, FaultLayer, LinkFaults};
+/// use smalti_sim::faults::{Fault, LinkFaults};
+/// use smalti_sim::internal::FaultLayer;
 /// use smalti_sim::rng::Streams;
 /// use smalti_sim::time::SimTime;
 ///
