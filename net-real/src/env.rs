@@ -275,6 +275,10 @@ pub fn read_secret_file(path: &str) -> Result<String, String> {
         return Err(invalid(&reason));
     }
     let text = str::from_utf8(&bytes).map_err(|_| invalid("is not UTF-8 text"))?;
+    // Some editors on Windows add this invisible character, which would change the derived key.
+    if text.starts_with('\u{feff}') {
+        return Err(invalid("begins with a byte order mark"));
+    }
     let secret = text.trim_end_matches(['\r', '\n']);
     if secret.trim().is_empty() {
         return Err(invalid("is empty"));

@@ -256,7 +256,7 @@ impl NetworkBuilder {
     /// mDNS still announces the interfaces.
     ///
     /// [`build`](Self::build) fails if there are more than 8 addresses, or if one of them has the
-    /// port 0, or an unspecified or multicast IP address.
+    /// port 0, or an unspecified, multicast or broadcast IP address.
     ///
     /// # Examples
     /// ```no_run

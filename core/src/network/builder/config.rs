@@ -202,6 +202,7 @@ mod tests {
             (vec!["0.0.0.0:1"], "cannot be dialled"),
             (vec!["192.0.2.1:1", "192.0.2.1:0"], "cannot be dialled"),
             (vec!["[ff02::1]:1"], "cannot be dialled"),
+            (vec!["255.255.255.255:1"], "cannot be dialled"),
             (vec!["192.0.2.1:1"; 9], "exceed the maximum of 8"),
         ] {
             let config = parse(json!({ "advertise": addresses }));

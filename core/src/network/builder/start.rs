@@ -1,6 +1,7 @@
 //! The startup sequence of a node.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -262,7 +263,8 @@ impl NetworkBuilder {
         }
         for address in &self.advertised {
             let ip = address.ip().to_canonical();
-            if address.port() == 0 || ip.is_unspecified() || ip.is_multicast() {
+            let has_many_hosts = ip.is_multicast() || ip == Ipv4Addr::BROADCAST;
+            if address.port() == 0 || ip.is_unspecified() || has_many_hosts {
                 return Err(invalid_input(format!(
                     "the advertised address {address} cannot be dialled; set the IP address and \
                      the port at which other nodes reach this node"

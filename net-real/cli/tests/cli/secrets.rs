@@ -88,6 +88,7 @@ fn unusable_secret_files_are_rejected() {
         for (content, expected) in [
             (&b"\n"[..], "is empty"),
             (b"\xff", "not UTF-8"),
+            ("\u{feff}secret".as_bytes(), "byte order mark"),
             (two_lines.as_bytes(), "more than one line"),
             (&[b'x'; 4_097], "exceeds the maximum"),
         ] {
