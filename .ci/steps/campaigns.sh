@@ -110,16 +110,22 @@ mutants() {
     "$FAST/campaign" mutants --starts 1
 }
 
+# Prints a range with the given number of seeds, which begins with FIRST_SEED.
+seed_range() {
+    echo "${FIRST_SEED:-0}..$((${FIRST_SEED:-0} + $1))"
+}
+
+# Runs more seeds of the scenarios. Each starts no further seed after SCENARIO_TIME (default 1h).
 long_campaign() {
     programs
-    local scenario
+    local scenario run=("$FAST/campaign" run --for "${SCENARIO_TIME:-1h}")
     for scenario in "${SCENARIOS[@]}"; do
-        "$FAST/campaign" run "$scenario" --seeds 0..300
+        "${run[@]}" "$scenario" --seeds "$(seed_range 300)"
     done
-    "$FAST/campaign" run raft-chaos --seeds 0..1000
-    "$FAST/campaign" run raft-small --seeds 0..5000
+    "${run[@]}" raft-chaos --seeds "$(seed_range 1000)"
+    "${run[@]}" raft-small --seeds "$(seed_range 5000)"
     for scenario in overlay-scale streams-crowd; do
-        "$FAST/campaign" run "$scenario" --seeds 0..1
+        "${run[@]}" "$scenario" --seeds "$(seed_range 1)"
     done
 }
 

@@ -8,6 +8,23 @@ docs() {
     .ci/api --check
 }
 
+# Builds the API reference with the features and flags in the manifests' settings for docs.rs, which
+# uses a nightly compiler.
+docs_rs() {
+    local name options
+    for name in smalti smalti-sim; do
+        options=$(cargo metadata --locked --no-deps --format-version 1 | python3 -c '
+import json, sys
+packages = json.load(sys.stdin)["packages"]
+settings = next(it for it in packages if it["name"] == sys.argv[1])["metadata"]["docs"]["rs"]
+features = ["--all-features"] if settings.get("all-features") else []
+features += ["--features=" + feature for feature in settings.get("features", [])]
+print(*features, "--", *settings["rustdoc-args"])' "$name")
+        read -ra options <<<"$options"
+        RUSTC_BOOTSTRAP=${name/-/_} cargo rustdoc --locked --lib -p "$name" "${options[@]}" -D warnings
+    done
+}
+
 # Builds the book and checks its local links and anchors. The `doctests` step compiles its Rust blocks.
 book() {
     require mdbook

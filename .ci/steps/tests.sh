@@ -88,12 +88,13 @@ memory() {
 # Measures how many of 100 seeds detect each bug of the shop example, and runs 500 seeds without a
 # bug.
 shop() {
-    SHOP_SEEDS=100 SMALTI_SEEDS=0..500 cargo test --locked --release -p shop -- --show-output | grep -E ' seeds|^test '
+    SHOP_SEEDS=100 SMALTI_SEEDS=$(seed_range 500) cargo test --locked --release -p shop -- --show-output |
+        grep -E ' seeds|^test '
 }
 
 # Runs the loops of the book under faults, with more seeds than the `long_tests` step.
 book_loops() {
-    SMALTI_SEEDS=0..8 cargo test "${LONG[@]}" --test integration loops::
+    SMALTI_SEEDS=$(seed_range 8) cargo test "${LONG[@]}" --test integration loops::
 }
 
 # The steps overlap, so the sum of their counts would be misleading.
