@@ -41,3 +41,19 @@ impl Throughput {
         self.samples.front().map_or(0, |it| self.total - it.before)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bounded_number_of_samples_covers_the_horizon() {
+        let horizon = Duration::from_secs(1);
+        let mut throughput = Throughput::default();
+        for millis in 0..5_000 {
+            throughput.record(Instant::ZERO + Duration::from_millis(millis), 1, horizon);
+            assert!(throughput.samples.len() <= SAMPLES_MAX as usize + 1);
+        }
+        assert!((960..=1_001).contains(&throughput.recent()));
+    }
+}

@@ -174,7 +174,8 @@ impl Transfers {
             }
             return;
         };
-        let is_excused = took >= TIMEOUT * 95 / 100
+        // A clock that drifts by 1 % reaches the timeout early.
+        let is_excused = took >= TIMEOUT * 98 / 100
             || matches!(error, CallError::ShuttingDown)
             || self.exited_at.get() + AFTERMATH >= started_at
             || !self.run.contract().is_faultless_for(took + AFTERMATH);
