@@ -18,6 +18,8 @@ services:
       SMALTI_NETWORK: flags
       SMALTI_NETWORK_SECRET: ${SMALTI_NETWORK_SECRET:?generate it with smalti secret}
       SMALTI_DATA_DIR: /data
+      SMALTI_LISTEN: 0.0.0.0:4433
+      SMALTI_PROMETHEUS_ADDR: 0.0.0.0:9464
       # Docker resolves the service name to all running replicas.
       SMALTI_BOOTSTRAP: flags:4433
       # Prevents the first replica from creating the group before the others appear in DNS.

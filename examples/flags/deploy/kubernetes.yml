@@ -69,6 +69,8 @@ spec:
           env:
             - { name: SMALTI_NETWORK, value: flags }
             - { name: SMALTI_DATA_DIR, value: /data }
+            - { name: SMALTI_LISTEN, value: "0.0.0.0:4433" }
+            - { name: SMALTI_PROMETHEUS_ADDR, value: "0.0.0.0:9464" }
             - name: SMALTI_BOOTSTRAP
               value: flags-0.flags-peers:4433 flags-1.flags-peers:4433 flags-2.flags-peers:4433
             # Remove this variable if you run more than three replicas.

@@ -507,7 +507,7 @@ pub(crate) struct CommonArguments {
     accepted_secret_file: Option<String>,
 
     /// Listen on this address [default: all interfaces, a free port]
-    #[arg(long, short, env = "SMALTI_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, short, value_name = "IP:PORT")]
     pub(crate) listen: Option<SocketAddr>,
 
     /// Discover peers using the Mainline DHT
@@ -549,7 +549,9 @@ pub(crate) struct LoggingFlags {
     quiet: bool,
 }
 
+// The other commands often run in the container of a node, which has already bound that address.
 #[derive(Debug, Args)]
+#[command(mut_arg("listen", |listen| listen.env("SMALTI_LISTEN")))]
 pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
@@ -811,7 +813,8 @@ mod tests {
                 // Nor may it hide messages, or turn all later appends into duplicates.
                 let selects_messages = long == "message-id"
                     || (command.get_name() == "read" && ["prefix", "message-key"].contains(&long));
-                if selects_keys || selects_messages {
+                let is_bound_by_node = long == "listen" && command.get_name() != "node";
+                if selects_keys || selects_messages || is_bound_by_node {
                     assert_eq!(option.get_env(), None, "{long}");
                     continue;
                 }

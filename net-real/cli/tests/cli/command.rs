@@ -409,6 +409,8 @@ fn all_options_can_be_set_by_environment_variables() {
         .envs([
             ("SMALTI_NETWORK", "environment"),
             ("SMALTI_BOOTSTRAP", &format!("{} {}", node.line, other.line)),
+            // The node uses this address, so only `smalti node` may read the variable.
+            ("SMALTI_LISTEN", &address.addresses[0].to_string()),
             ("SMALTI_JSON", "true"),
         ])
         .output()
