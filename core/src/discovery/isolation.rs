@@ -48,8 +48,8 @@ pub(crate) fn warn_if_isolated(
         } else {
             tracing::warn!(
                 bootstrap = %bootstrap.join(" "),
-                "no peer found after {WARN_AFTER:?}; check that the bootstrap peers are running \
-                 with the same network name and secret, and that UDP is not blocked"
+                "no peer found after {WARN_AFTER:?}; check that the bootstrap peers listen on the \
+                 listed ports with the same network name and secret, and that UDP is not blocked"
             );
         }
     });

@@ -306,7 +306,7 @@ impl GroupWorker {
                 self.parts.tasks,
                 group = %self.parts.name,
                 ?took,
-                "slow apply has blocked the executor; enable `ConsensusConfig::blocking_apply`"
+                "slow apply has blocked the executor; see `ConsensusConfig::with_blocking_apply`"
             );
         }
     }

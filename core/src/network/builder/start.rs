@@ -127,6 +127,11 @@ impl NetworkBuilder {
             addresses: connections.local_addresses(),
             wall: runtime.wall(),
         };
+        tracing::info!(
+            peer = %state.secret_key.peer_id().short(),
+            addresses = ?identity.addresses,
+            "node started"
+        );
         let departure_window = config.graceful_departure_window;
         let bootstrap = config.bootstrap.clone();
         let discovery =
