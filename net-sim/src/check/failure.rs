@@ -172,8 +172,12 @@ pub(super) fn shrink(
         0 => String::new(),
         _ => format!(" or {attempts} attempts, whichever takes longer"),
     };
+    // Shrinking a slow application can take minutes, so show the cause first.
+    let cause = describe_failure(failed);
+    let cause = cause.lines().next().unwrap_or_default();
     print(&format!(
-        "{name}: seed {seed} failed; shrinking for up to {} s{attempts}",
+        "{name}: seed {seed} {cause}\n{name}: shrinking for up to {} s{attempts}; \
+         SMALTI_SHRINK sets the limit",
         time.as_secs()
     ));
     let begun = Stopwatch::start();

@@ -23,8 +23,9 @@ use crate::interrupt::{lock, print_uncaptured};
 use crate::isolation::Isolation;
 use crate::runner::Options;
 
-/// The log filter that is used if `SMALTI_LOG` is not set.
-const LOG: &str = "debug";
+/// The log filter that is used if `SMALTI_LOG` is not set. Quinn's debug lines would outnumber
+/// all others.
+const LOG: &str = "debug,quinn=info";
 
 /// Runs a simulation for each seed in `0..count`, on all cores, and panics if a run fails.
 ///
@@ -75,7 +76,7 @@ const LOG: &str = "debug";
 /// | --- | --- |
 /// | `SMALTI_SEED=17` | Runs only this seed, and logs with the simulated time and the host |
 /// | `SMALTI_REPLAY=FILE` | Replays a shrunk failure, with the same log |
-/// | `SMALTI_LOG=smalti=info` | Sets the filter of that log (default `debug`) |
+/// | `SMALTI_LOG=smalti=info` | Sets the filter of that log (default `debug,quinn=info`) |
 /// | `SMALTI_SEEDS=0..5000` | Runs these seeds; a single number is a count |
 /// | `SMALTI_FOR=10m` | Runs new random seeds for this long, in `s`, `m` or `h` |
 /// | `SMALTI_JOBS=4` | Runs this many seeds in parallel (default: one per core) |

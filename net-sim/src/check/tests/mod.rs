@@ -136,6 +136,7 @@ fn shrinking_prints_its_limit_and_its_progress() {
         output[0].contains("up to 20 s or 60 attempts"),
         "{output:?}"
     );
+    assert!(output[0].contains("seed 3 failed at "), "{output:?}");
     assert!(output[1].contains("operations remain after"), "{output:?}");
 }
 
