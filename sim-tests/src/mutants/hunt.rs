@@ -120,10 +120,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
-| Mutant::BulkStreamOvertakes
-| Mutant::ControlStreamOvertakes
-| Mutant::LaterReadConfirmed
-| Mutant::HeartbeatCommitUnchecked
+        | Mutant::BulkStreamOvertakes
+        | Mutant::ControlStreamOvertakes
+        | Mutant::LaterReadConfirmed
+        | Mutant::HeartbeatCommitUnchecked
         | Mutant::WriteProofNotRequired
         | Mutant::TicketNotRequired
         | Mutant::LeafWithoutLeader

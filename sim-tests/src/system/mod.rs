@@ -115,7 +115,11 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked => Feature::Space,
         Mutant::SessionOutlivesTtl | Mutant::FencingTokenReused => Feature::Leases,
-        Mutant::TimersFollowWallClock | Mutant::SnapshotOmitsTimers => Feature::Machine,
+        // Only three durable servers use a new version while an old one is still running.
+        Mutant::VersionsIgnored if !setup.is_durable() || setup.replicas != 3 => return false,
+        Mutant::VersionsIgnored | Mutant::TimersFollowWallClock | Mutant::SnapshotOmitsTimers => {
+            Feature::Machine
+        }
         Mutant::ReceivedMessagesRequestedAgain => Feature::Streams,
         Mutant::WatchEndsBeforeTarget => Feature::Map,
         Mutant::MessageIdExpiresEarly | Mutant::FilterSkipsMatch => Feature::Log,
