@@ -36,7 +36,7 @@ long_tests() {
     # Some tests run examples.
     programs
     SMALTI_TIER=long cargo test "${LONG[@]}" "${WITHOUT_LONG_TESTS[@]}" --no-fail-fast --tests \
-        -- --include-ignored 2>&1 | tee "$LOGS/long_tests"
+        -- --include-ignored --skip a_buggy_service_fails 2>&1 | tee "$LOGS/long_tests"
 }
 
 # Runs the CLI against real nodes, which is a cheap part of `long_tests`.
@@ -90,6 +90,16 @@ memory() {
 shop() {
     SHOP_SEEDS=100 SMALTI_SEEDS=$(seed_range 500) cargo test --locked --release -p shop -- --show-output |
         grep -E ' seeds|^test '
+}
+
+# Runs the README's simulation, which must find a bug. The command that it prints must replay it.
+readme_simulation() {
+    local cause replay
+    cargo test --locked -p shop -- --ignored 2>&1 | tee "$LOGS/found" || true
+    cause=$(grep -m 1 -E '^seed [0-9]+ failed at ' "$LOGS/found")
+    replay=$(sed -n 's/^replay the full run: //p' "$LOGS/found")
+    bash -c "$replay" >"$LOGS/replayed" 2>&1 || true
+    grep -F "${cause#* failed at }" "$LOGS/replayed"
 }
 
 # Runs the loops of the book under faults, with more seeds than the `long_tests` step.

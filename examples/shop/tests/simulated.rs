@@ -225,6 +225,13 @@ fn the_correct_service_passes() {
     check(4, |seed| simulation(seed, None));
 }
 
+/// Shows the report of a failure. The README runs this test.
+#[test]
+#[ignore = "fails deliberately"]
+fn a_buggy_service_fails() {
+    check(100, |seed| simulation(seed, Some(Bug::MissingFencing)));
+}
+
 #[test]
 fn retry_after_unknown() {
     assert_detected(Bug::RetryAfterUnknown, &["payments/ duplicated"]);
