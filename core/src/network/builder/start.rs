@@ -128,7 +128,7 @@ impl NetworkBuilder {
             wall: runtime.wall(),
         };
         tracing::info!(
-            peer = %state.secret_key.peer_id().short(),
+            id = %state.secret_key.peer_id().short(),
             addresses = ?identity.addresses,
             "node started"
         );
