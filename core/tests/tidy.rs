@@ -365,6 +365,8 @@ fn tests_are_ignored_only_because_they_are_slow() {
     let mut lines = lines_with(&files(".", &[".rs"]), &[attribute]);
     assert!(!lines.is_empty(), "the attributes should be found");
     lines.retain(|line| !line.ends_with(&expected));
+    // The README's simulation must fail, which the step `readme_simulation` checks.
+    lines.retain(|line| !(line.starts_with("examples/shop/") && line.contains("deliberately")));
     assert_eq!(lines, [""; 0]);
 }
 
