@@ -269,6 +269,8 @@ fn history_accounts_for_the_size_of_changes() {
         for (operation, index) in operations.into_iter().zip(1..) {
             let outcome = machine.apply(Index(index), &command::<Queue<K, V>>(&[operation]));
             assert!(matches!(outcome, Outcome::Applied(_)));
+            // A member evicts when it publishes a version.
+            machine.machine.evict_history();
         }
         machine
     }
