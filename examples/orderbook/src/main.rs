@@ -167,9 +167,20 @@ impl Options {
     }
 }
 
-/// A matcher on a dedicated runtime, so that it can be killed like a process.
+/// Stops a runtime when dropped. A plain `Runtime` panics if it is dropped in async code.
+struct RuntimeGuard(Option<Runtime>);
+
+impl Drop for RuntimeGuard {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// A matcher on a dedicated runtime, so that dropping it kills it like a process.
 struct Matcher {
-    runtime: Runtime,
+    _guard: RuntimeGuard,
     network: Network,
     group: Group<Exchange>,
 }
@@ -178,8 +189,10 @@ impl Matcher {
     async fn start(options: &Options) -> Result<Self> {
         let builder = &mut tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let guard = RuntimeGuard(Some(runtime));
         let options = options.clone();
-        let started = runtime.spawn(async move {
+        let started = handle.spawn(async move {
             let network = start(&options).await?;
             let group = matcher::join(&network).await?;
             Ok::<_, Box<dyn Error + Send + Sync>>((network, group))
@@ -187,9 +200,9 @@ impl Matcher {
         let (network, group) = started.await??;
         let node = network.clone();
         let joined = group.clone();
-        runtime.spawn(async move { matcher::run(&node, &joined).await });
+        handle.spawn(async move { matcher::run(&node, &joined).await });
         Ok(Self {
-            runtime,
+            _guard: guard,
             network,
             group,
         })
@@ -238,7 +251,7 @@ async fn run_all(options: &Options) -> Result<()> {
             let leader_index = matchers.iter().position(|it| it.group.is_leader());
             let leader = matchers.remove(leader_index.ok_or("the group has no leader")?);
             // Simulate a crash. The tasks stop and the socket closes without notifying any peer.
-            leader.runtime.shutdown_background();
+            drop(leader);
             println!("killed the leader after {reported} of {expected} orders");
         }
         let waiting = Instant::now();
@@ -267,8 +280,5 @@ async fn run_all(options: &Options) -> Result<()> {
         trader.await??;
     }
     // The exchange persists nothing, so its nodes do not need a graceful shutdown.
-    for matcher in matchers {
-        matcher.runtime.shutdown_background();
-    }
     Ok(())
 }

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::io::{BufRead, BufReader};
+use std::net::UdpSocket;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
@@ -97,6 +98,17 @@ fn the_default_run_prints_the_fills_and_the_top_of_the_book() {
     ] {
         assert!(has(start), "'{start}' is missing from {lines:#?}");
     }
+}
+
+#[test]
+fn the_default_run_reports_a_port_that_is_in_use() {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let listen = format!("--listen={}", socket.local_addr().unwrap());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_orderbook"));
+    let output = command.arg(listen).output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{error}");
+    assert!(error.contains("cannot listen on"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
