@@ -195,10 +195,10 @@ pub(super) fn shrink(
             next_report.set(elapsed + interval);
             let operations = found.operations.iter().filter(|id| id.point.is_none());
             print(&format!(
-                "{name}: {} faults and {} operations remain after {} attempts",
+                "{name}: {} faults remain after {} attempts, in a run with {} operations",
                 found.faults.events.len(),
-                operations.count(),
-                found.runs
+                found.runs,
+                operations.count()
             ));
         }
         false

@@ -63,7 +63,11 @@ impl CheckPlan {
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, String> {
         let environment = Variables(&variable);
-        let limit = environment.parse("SMALTI_FOR", parse_duration)?;
+        let limit = environment.parse("SMALTI_FOR", |text| match parse_duration(text) {
+            // A test would pass without running a seed.
+            Ok(Duration::ZERO) => Err("the duration must be positive"),
+            parsed => parsed,
+        })?;
         let seeds = environment.parse("SMALTI_SEEDS", |text| match text.parse() {
             Ok(count @ 1..) => Ok(0..count),
             _ => parse_range(text),
@@ -182,6 +186,7 @@ pub(super) mod tests {
             ("SMALTI_SEEDS", "0"),
             ("SMALTI_JOBS", "0"),
             ("SMALTI_FOR", "10"),
+            ("SMALTI_FOR", "0s"),
             ("SMALTI_FOR", ""),
             ("SMALTI_SHRINK", "long"),
             ("SMALTI_FOR", "9999999999999999999h"),

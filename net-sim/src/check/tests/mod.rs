@@ -137,7 +137,7 @@ fn shrinking_prints_its_limit_and_its_progress() {
         "{output:?}"
     );
     assert!(output[0].contains("seed 3 failed at "), "{output:?}");
-    assert!(output[1].contains("operations remain after"), "{output:?}");
+    assert!(output[1].contains("faults remain after"), "{output:?}");
 }
 
 #[test]
