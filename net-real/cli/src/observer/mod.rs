@@ -164,7 +164,9 @@ impl Observer {
         join(&network, &runtime, deadline, arguments).await?;
         let mut members = None;
         // A bootstrap peer has sent its whole catalog, but the DHT may have found only one peer.
-        // Safety: all groups are inspected, so that an impostor's group makes the name ambiguous.
+        // Safety: the members of all groups in that catalog are inspected, so that an impostor's
+        // group makes the name ambiguous. Other peers are skipped, because each command would
+        // otherwise dial every client, and wait for those that have crashed.
         if let Some(group) = group.filter(|_| !arguments.common.dht) {
             let round = inspect_peers(&network, &runtime, None, has_groups).await;
             members = select(&round.claims(), group).is_ok().then_some(round);

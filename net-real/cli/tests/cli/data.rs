@@ -327,6 +327,10 @@ async fn put_refuses_a_name_that_two_groups_have() {
     );
     let real = real.unwrap();
     let impostor = impostor.unwrap();
+    // The command finds the members in the catalog of its bootstrap peer, and gossip may not have
+    // delivered the first node's group yet.
+    let synced = second.discovery().sync_with(first.local().addr());
+    synced.await.unwrap();
     fails(&second, "put cell 1", "several groups are called 'cell'").await;
     let secret = "07".repeat(32);
     output(&second, &format!("put cell 2 --group-secret {secret}")).await;
