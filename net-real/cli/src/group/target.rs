@@ -21,6 +21,9 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(12);
 /// The number of digits of an id that `smalti inspect` shows.
 pub(super) const SHORT_ID_LEN: usize = 10;
 
+/// The number of digits of a full id.
+const ID_LEN: usize = 64;
+
 const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 
 /// The group that a command applies to.
@@ -143,6 +146,13 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
         return Ok((by_id, true));
     }
     if !by_name.is_empty() {
+        // Safety: a full id is never a name. While the real group is unreachable, the command would
+        // otherwise go to that impostor.
+        if wanted.len() == ID_LEN && wanted.bytes().all(|it| it.is_ascii_hexdigit()) {
+            return Err(format!(
+                "there is no group '{wanted}': no reachable peer reports this id"
+            ));
+        }
         return Ok((by_name, false));
     }
     let names: BTreeSet<&str> = claims.iter().map(|it| it.name.as_str()).collect();
@@ -186,5 +196,19 @@ mod tests {
         assert_eq!(selected("22"), Ok(([id(0x33), id(0x44)].into(), false)));
         let error = "there is no group 'price', only 1111111111, 22, prices";
         assert_eq!(selected("price"), Err(error.to_owned()));
+    }
+
+    #[test]
+    fn a_name_cannot_replace_the_id_of_an_absent_group() {
+        let absent = GroupId::from_bytes([0xab; 32]).to_string();
+        for wanted in [absent.to_uppercase(), absent] {
+            let impostor = Claim {
+                peer: PeerId::from_bytes([1; 32]),
+                group: GroupId::from_bytes([2; 32]),
+                name: wanted.clone(),
+            };
+            let error = format!("there is no group '{wanted}': no reachable peer reports this id");
+            assert_eq!(select(&[impostor], &wanted), Err(error));
+        }
     }
 }
