@@ -93,8 +93,11 @@ async fn three() -> Vec<(Network, Group<Sum>)> {
         members.push((network, group));
     }
     for (_, group) in &members {
+        // The condition precedes the check, so that an entry between the two is not missed.
+        let mut committed = group.when().committed();
         while group.status().voters.len() < 3 {
-            group.when().committed().await.expect("still running");
+            committed.await.expect("still running");
+            committed = group.when().committed();
         }
         group.when().online().await.expect("still running");
     }
@@ -116,7 +119,13 @@ async fn three_nodes_agree() {
     for (_, group) in &members {
         let sum = bounded(group.query(false, Strong)).await.unwrap();
         assert_eq!(*sum, 6);
-        assert_eq!(group.bonds().len(), 2);
+        // Commands and reads do not wait for the bond between the followers.
+        bounded(async {
+            while group.bonds().len() != 2 {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
         assert_eq!(group.leader(), members[0].1.leader());
     }
     shut_down(members).await;
