@@ -222,8 +222,11 @@ async fn run_all(options: &Options) -> Result<()> {
         matchers.push(Matcher::start(&options).await?);
     }
     for matcher in &matchers {
+        // The condition precedes the check, so that an entry between the two is not missed.
+        let mut committed = matcher.group.when().committed();
         while matcher.group.status().voters.len() < MATCHERS {
-            matcher.group.when().committed().await?;
+            committed.await?;
+            committed = matcher.group.when().committed();
         }
     }
     println!(

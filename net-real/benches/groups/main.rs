@@ -591,8 +591,10 @@ fn many_groups() {
         }
         let online = start.elapsed();
         for group in &groups {
+            let mut committed = group.when().committed();
             while group.status().voters.len() < 5 {
-                group.when().committed().await.expect("the node should be running");
+                committed.await.expect("the node should be running");
+                committed = group.when().committed();
             }
         }
         let memberships = groups.len();
