@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use smalti::groups::GroupCredentials;
 use smalti::{ErrorKind, GroupId, PeerId};
+use smalti_base::id::hex;
 
 use super::credentials::{Credentials, explain};
 use crate::Failure;
@@ -20,9 +21,6 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The number of digits of an id that `smalti inspect` shows.
 pub(super) const SHORT_ID_LEN: usize = 10;
-
-/// The number of digits of a full id.
-const ID_LEN: usize = 64;
 
 const HINT: &str = "Start an application that opens the group, also before `create` or `restore`.";
 
@@ -148,7 +146,7 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
     if !by_name.is_empty() {
         // Safety: a full id is never a name. While the real group is unreachable, the command would
         // otherwise go to that impostor.
-        if wanted.len() == ID_LEN && wanted.bytes().all(|it| it.is_ascii_hexdigit()) {
+        if hex::decode(wanted.as_bytes()).is_some() {
             return Err(format!(
                 "there is no group '{wanted}': no reachable peer reports this id"
             ));
