@@ -4,6 +4,7 @@
 
 mod audit;
 mod formats;
+mod inner_messages;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,7 +17,9 @@ use smalti_base::wire::{decode, encode};
 
 pub use self::audit::audit_store;
 pub use self::formats::visit_formats;
+pub use self::inner_messages::{Flood, INNER_MESSAGES, InnerMessage, send_query, with_list};
 use crate::admin::{inspection, protocol};
+pub use crate::groups::clients::request_events;
 use crate::groups::{ApplyContext, Serialized, StateMachine, Version};
 use crate::relays;
 pub use crate::store::records::{Extent, FORMAT_VERSION, FileId, FileKind, RecordReader};

@@ -15,7 +15,7 @@ use smalti_base::id::{
 };
 use smalti_base::time::WallTime;
 use smalti_base::wire::{
-    FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, HelloContext, NetworkSecret, PeerAddr, Side,
+    ChannelBinding, FRAME_HEADER_LEN, FrameBuffer, FrameError, Hello, NetworkSecret, PeerAddr,
     append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
@@ -23,7 +23,7 @@ use smalti_consensus::clients::{ClientRequest, Service};
 use smalti_consensus::events::{
     EventBatch, EventFollower, EventPosition, EventReply, EventStart, FollowStep,
 };
-use smalti_consensus::keys::{AdminSession, OperatorKeys, OperatorProof};
+use smalti_consensus::keys::{GroupSession, OperatorKeys, OperatorProof, SessionKind};
 use smalti_consensus::{
     Batch, CommandsBuilder, Entry, Envelope, Generation, Genesis, Index, Member, Payload, Rules,
     Run, Sequence, SessionId, Term,
@@ -139,14 +139,12 @@ fn hello(input: &[u8]) {
     let Some(hello) = round_trip::<Hello>(input) else {
         return;
     };
-    for side in [Side::Dialer, Side::Acceptor] {
-        let open = hello.verify(side, &CONTEXT, &[]);
-        let closed = hello.verify(side, &CONTEXT, std::slice::from_ref(&SECRET));
-        assert!(
-            open.is_err() || closed.is_err(),
-            "a hello is valid for both an open and a closed network"
-        );
-    }
+    let open = hello.verify(&BINDING, NETWORK, &[]);
+    let closed = hello.verify(&BINDING, NETWORK, std::slice::from_ref(&SECRET));
+    assert!(
+        open.is_err() || closed.is_err(),
+        "a hello is valid for both an open and a closed network"
+    );
 }
 
 fn message(input: &[u8]) {
@@ -338,15 +336,15 @@ fn text(input: &[u8]) {
     round_trip_text::<Digest>(&text);
 }
 
-const CONTEXT: HelloContext = HelloContext {
-    network: NetworkId::named("fuzz"),
+const NETWORK: NetworkId = NetworkId::named("fuzz");
+
+const BINDING: ChannelBinding = ChannelBinding {
+    local: PeerId::from_bytes([1; 32]),
+    peer: PeerId::from_bytes([2; 32]),
     exporter: [7; 32],
-    dialer: PeerId::from_bytes([1; 32]),
-    acceptor: PeerId::from_bytes([2; 32]),
 };
 
-static SECRET: LazyLock<NetworkSecret> =
-    LazyLock::new(|| NetworkSecret::new("secret", CONTEXT.network));
+static SECRET: LazyLock<NetworkSecret> = LazyLock::new(|| NetworkSecret::new("secret", NETWORK));
 
 /// Returns valid messages for each decoder.
 #[must_use]
@@ -368,7 +366,7 @@ pub fn seeds() -> Vec<Seed> {
     let stream = StreamInfo {
         schema: Digest::of("seed", &[]),
     };
-    let content = PeerEntry::new(CONTEXT.network, address.clone())
+    let content = PeerEntry::new(NETWORK, address.clone())
         .with_tags(["matcher", "eu"].map(Tag::from))
         .with_stream(StreamId::from("orders"), stream);
     let verified =
@@ -385,7 +383,7 @@ pub fn seeds() -> Vec<Seed> {
 
     for (name, secret) in [("hello-open", None), ("hello-closed", Some(&*SECRET))] {
         let incarnation = Incarnation::from_bytes([3; 16]);
-        let hello = Hello::new(Side::Dialer, &CONTEXT, secret, incarnation);
+        let hello = Hello::new(&BINDING.reversed(), NETWORK, secret, incarnation);
         add(name, &encode(&hello).expect("a hello can be encoded"));
     }
 
@@ -512,10 +510,14 @@ fn event_messages() -> (ClientRequest, Vec<EventReply>) {
         ..EventPosition::default()
     };
     let group = GroupId::named("fuzz");
-    let exporter = CONTEXT.exporter;
+    let session = GroupSession {
+        kind: SessionKind::Client,
+        group,
+        binding: BINDING,
+    };
     let request = ClientRequest {
         group,
-        proof: OperatorProof::new(&AdminSession { group, exporter }, &OperatorKeys::default()),
+        proof: OperatorProof::new(&session, &OperatorKeys::default()),
         service: Service::Events(EventStart::At(at(3)), None),
     };
     let replies = vec![

@@ -211,8 +211,9 @@ mutants! {
     OnlineBeforeCaughtUp:
         "a member is online only after it has all writes that were acknowledged before it \
              reached its leader",
-    ProofOfEitherEnd: "a proof of the group key must come from the other end of the link",
-    ProofOfAnyLink: "a proof of the group key is bound to one connection",
+    ProofOfEitherEnd: "a proof names its sender, so that a peer cannot return it",
+    ProofOfAnyLink: "a proof is bound to one connection",
+    ProofOfKeyOnly: "a proof cannot be forwarded to another node",
     BulkStreamOvertakes: "a bulk frame follows the earlier frames of the control stream",
     ControlStreamOvertakes: "an ordered item follows the earlier bulk data of its group",
     WriteProofNotRequired: "a bond requires a proof of the write key if the group has one",

@@ -113,7 +113,7 @@ impl<'a> AdminClient<'a> {
         let peer = self.peer;
         let group = self.group;
         let mut link = self.connections.open::<AdminProtocol>(peer).await?;
-        let session = session(&link, group)?;
+        let session = session(&link, group);
         let request = Request {
             group,
             command,

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_base::wire::Alpn;
-use smalti_consensus::keys::{AdminSession, MemberProof, OperatorProof};
+use smalti_base::wire::{Alpn, bounded_list};
+use smalti_consensus::keys::{GroupSession, MemberProof, OperatorProof, SessionKind};
+use smalti_discovery::GROUPS_MAX;
 use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::inspection::Report;
@@ -17,9 +18,6 @@ use crate::connections::LinkError;
 use crate::connections::link::{Access, Link, LinkSender, Protocol};
 use crate::groups::{BackupError, Operation, OperationRefused};
 use crate::task::Tasks;
-
-/// The label of the TLS exporter that binds the proofs to their connection.
-const EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-admin";
 
 /// The maximum number of backup bytes in one message.
 const PART_LEN: usize = 64 << 10;
@@ -34,7 +32,8 @@ pub(crate) struct AdminProtocol;
 impl Protocol for AdminProtocol {
     const ALPN: Alpn = Alpn::new("/smalti/admin/1");
     const ACCESS: Access = Access::PerRequest;
-    const MESSAGE_LEN_MAX: usize = PART_LEN + (1 << 10);
+    // The largest message is the report of a log, whose consumer groups take up to 80 KiB.
+    const MESSAGE_LEN_MAX: usize = 2 * PART_LEN;
     type Message = AdminMessage;
 }
 
@@ -54,7 +53,9 @@ pub(crate) enum AdminMessage {
     /// One part of an inspection, which is complete when the stream ends.
     Report(Report),
     /// Requests only the reports of these groups.
-    InspectGroups(Vec<GroupId>),
+    InspectGroups(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, GROUPS_MAX>")] Vec<GroupId>,
+    ),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -122,13 +123,12 @@ pub(crate) enum OperationError {
 }
 
 /// Returns the session to which the proofs on `link` are bound.
-pub(super) fn session(
-    link: &Link<AdminProtocol>,
-    group: GroupId,
-) -> Result<AdminSession, LinkError> {
-    let connection = link.guard().connection();
-    let exporter = connection.export_keying_material(EXPORTER_LABEL, b"")?;
-    Ok(AdminSession { group, exporter })
+pub(super) fn session(link: &Link<AdminProtocol>, group: GroupId) -> GroupSession {
+    GroupSession {
+        kind: SessionKind::Admin,
+        group,
+        binding: link.guard().binding(),
+    }
 }
 
 /// Returns the two ends of a buffer between a link and the reader or writer of a backup.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::keys::{AdminSession, MemberProof};
+use smalti_consensus::keys::{GroupSession, MemberProof};
 use tokio::io::AsyncWriteExt;
 
 use super::inspection::{InspectionSources, Report};
@@ -100,7 +100,7 @@ impl AdminResponder {
     async fn run_command(&mut self, request: &Request) -> Result<(), LinkError> {
         let Request { group, command, .. } = *request;
         let groups = self.node.groups.clone();
-        let session = session(&self.link, group)?;
+        let session = session(&self.link, group);
         let operators = self.operators.clone();
         let peer = self.link.peer();
         let authorized = || authorize(&groups, operators.as_deref(), peer, &session, request);
@@ -216,7 +216,7 @@ async fn authorize(
     groups: &Groups,
     operators: Option<&BTreeSet<PeerId>>,
     peer: PeerId,
-    session: &AdminSession,
+    session: &GroupSession,
     request: &Request,
 ) -> Result<AdminAccepted, OperationRefused> {
     let proof = &request.proof;

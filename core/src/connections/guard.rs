@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use smalti_base::id::Incarnation;
 use smalti_base::tie_break::Candidate;
 use smalti_base::time::Duration;
-use smalti_base::wire::CloseCode;
+use smalti_base::wire::{ChannelBinding, CloseCode};
 
 use super::LinkError;
 use super::handshake::PeerHello;
@@ -124,6 +124,11 @@ impl ConnectionGuard {
     /// Returns the peer's incarnation from its hello.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.peer_hello.incarnation
+    }
+
+    /// Returns the properties of the connection to which all proofs on it are bound.
+    pub(crate) fn binding(&self) -> ChannelBinding {
+        self.0.peer_hello.binding
     }
 
     /// Counts and logs a protocol violation by the peer, and closes the connection.

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
 use smalti_base::wire::{
-    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, NetworkSecret, Side, decode,
-    encode_frame,
+    ChannelBinding, EXPORTER_LABEL, HELLO_LEN_MAX, Hello, NetworkSecret, Side, decode, encode_frame,
 };
 
 use super::LinkError;
@@ -23,10 +22,11 @@ pub(crate) struct LocalIdentity {
     pub(crate) secrets: Vec<NetworkSecret>,
 }
 
-/// The content of a peer's validated hello.
+/// The content of a peer's validated hello, and the connection for which it is valid.
 #[derive(Clone, Copy)]
 pub(super) struct PeerHello {
     pub(super) incarnation: Incarnation,
+    pub(super) binding: ChannelBinding,
 }
 
 /// Sends a hello on the first stream of a connection, and validates the peer's hello.
@@ -55,7 +55,11 @@ async fn run(
     local: &LocalIdentity,
 ) -> Result<PeerHello, LinkError> {
     let side = connection.side();
-    let context = context(connection, local)?;
+    let binding = ChannelBinding {
+        local: local.peer,
+        peer: connection.peer(),
+        exporter: connection.export_keying_material(EXPORTER_LABEL, b"")?,
+    };
     let stream = match side {
         Side::Dialer => connection.open().await,
         Side::Acceptor => connection.accept().await,
@@ -64,51 +68,31 @@ async fn run(
     let mut frames = FrameReader::new(recv, HELLO_LEN_MAX);
     match side {
         Side::Dialer => {
-            send_hello(&mut send, side, &context, local, local.secrets.first()).await?;
-            let (peer_hello, _) = receive_hello(&mut frames, connection, &context, local).await?;
+            send_hello(&mut send, &binding, local, local.secrets.first()).await?;
+            let (peer_hello, _) = receive_hello(&mut frames, &binding, local).await?;
             connection.admit();
             Ok(peer_hello)
         }
         Side::Acceptor => {
-            let (peer_hello, proved) =
-                receive_hello(&mut frames, connection, &context, local).await?;
+            let (peer_hello, proved) = receive_hello(&mut frames, &binding, local).await?;
             // The new transport limits are sent with the hello, so the dialer need not wait for
             // them.
             connection.admit();
             // Respond with the secret that the dialer proved, because it may not know the other
             // secrets yet.
-            send_hello(&mut send, side, &context, local, proved).await?;
+            send_hello(&mut send, &binding, local, proved).await?;
             Ok(peer_hello)
         }
     }
 }
 
-fn context(
-    connection: &Arc<dyn Connection>,
-    local: &LocalIdentity,
-) -> Result<HelloContext, LinkError> {
-    let network = local.network;
-    let exporter = connection.export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes())?;
-    let (dialer, acceptor) = match connection.side() {
-        Side::Dialer => (local.peer, connection.peer()),
-        Side::Acceptor => (connection.peer(), local.peer),
-    };
-    Ok(HelloContext {
-        network,
-        exporter,
-        dialer,
-        acceptor,
-    })
-}
-
 async fn send_hello(
     send: &mut Box<dyn SendStream>,
-    side: Side,
-    context: &HelloContext,
+    binding: &ChannelBinding,
     local: &LocalIdentity,
     secret: Option<&NetworkSecret>,
 ) -> Result<(), LinkError> {
-    let hello = Hello::new(side, context, secret, local.incarnation);
+    let hello = Hello::new(binding, local.network, secret, local.incarnation);
     let mut frame = BytesMut::new();
     encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
     write_all(send, &mut frame.freeze()).await?;
@@ -118,8 +102,7 @@ async fn send_hello(
 
 async fn receive_hello<'a>(
     frames: &mut FrameReader,
-    connection: &Arc<dyn Connection>,
-    context: &HelloContext,
+    binding: &ChannelBinding,
     local: &'a LocalIdentity,
 ) -> Result<(PeerHello, Option<&'a NetworkSecret>), LinkError> {
     let frame = match frames.next().await {
@@ -129,18 +112,15 @@ async fn receive_hello<'a>(
         Err(FrameReadError::Frame(error)) => return Err(error.into()),
     };
     let hello: Hello = decode(&frame)?;
-    let peer_side = match connection.side() {
-        Side::Dialer => Side::Acceptor,
-        Side::Acceptor => Side::Dialer,
-    };
     let proved = hello
-        .verify(peer_side, context, &local.secrets)
+        .verify(binding, local.network, &local.secrets)
         .map_err(|error| LinkError::Hello {
-            peer: connection.peer(),
+            peer: binding.peer,
             error: error.into(),
         })?;
     let peer_hello = PeerHello {
         incarnation: hello.incarnation,
+        binding: *binding,
     };
     Ok((peer_hello, proved))
 }

@@ -40,7 +40,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::tie_break;
 use smalti_base::tie_break::Resolution;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{Alpn, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
+use smalti_base::wire::{Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_discovery::Catalog;
@@ -280,6 +280,20 @@ impl Connections {
         catalog.is_overdue(now, peer) && !self.liveness().is_connected(peer)
     }
 
+    /// Returns whether `peer` is this node, or has completed a handshake with it. Any other peer
+    /// may not exist, because every member can announce catalog entries.
+    pub(crate) fn is_reached(&self, peer: &PeerId) -> bool {
+        *peer == self.0.local.peer
+            || self.0.addresses.is_observed(peer)
+            || self.liveness().is_connected(peer)
+    }
+
+    /// Waits until `peer` [is reached](Self::is_reached), without dialling it. Cancel safe.
+    pub(crate) async fn reached(&self, peer: PeerId) {
+        let is_reached = || self.is_reached(&peer).then_some(());
+        self.0.addresses.wait_for(peer, is_reached).await;
+    }
+
     /// Returns the lowest smoothed round-trip time of the open connections to `peer`.
     pub(crate) fn rtt(&self, peer: PeerId) -> Option<Duration> {
         let table = self.table();
@@ -343,8 +357,17 @@ impl Connections {
         let connection = Arc::new(Loopback::new(peer, protocol));
         let violations = self.0.violations.clone();
         let tasks = self.tasks().clone();
-        let admitted =
-            AdmittedConnection::new(connection, PeerHello { incarnation }, violations, tasks);
+        // The connection has no keys, and its proofs never leave the process.
+        let binding = ChannelBinding {
+            local: peer,
+            peer,
+            exporter: [0; 32],
+        };
+        let hello = PeerHello {
+            incarnation,
+            binding,
+        };
+        let admitted = AdmittedConnection::new(connection, hello, violations, tasks);
         table.open.insert((peer, protocol), admitted.clone());
         drop(table);
         let guard = admitted.guard();

@@ -10,9 +10,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
 use smalti_base::time::{Instant, WallTime};
-use smalti_base::wire::{self, Hello, HelloContext, NetworkSecret, PeerAddr, Side};
+use smalti_base::wire::{self, ChannelBinding, Hello, NetworkSecret, PeerAddr};
 use smalti_consensus::keys::{
-    AdminSession, GroupKey, MemberProof, OperatorKeys, OperatorProof, WriteAccess, WriteKey,
+    GroupKey, GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
+    WriteKey,
 };
 use smalti_consensus::testing::{Format, FormatVisitor};
 use smalti_core::testing::{transcode, visit_formats};
@@ -156,15 +157,13 @@ impl FormatVisitor for FixtureReader<'_> {
 fn computed() -> Vec<(&'static str, Vec<u8>)> {
     let key = SecretKey::from("dialer");
     let network = NetworkId::from("formats");
-    let exporter = [7; 32];
-    let context = HelloContext {
-        network,
-        exporter,
-        dialer: key.peer_id(),
-        acceptor: SecretKey::from("acceptor").peer_id(),
+    let binding = ChannelBinding {
+        local: key.peer_id(),
+        peer: SecretKey::from("acceptor").peer_id(),
+        exporter: [7; 32],
     };
     let incarnation = Incarnation::from_bytes([3; 16]);
-    let hello = |secret| Hello::new(Side::Dialer, &context, secret, incarnation).proof;
+    let hello = |secret| Hello::new(&binding, network, secret, incarnation).proof;
     let secret = NetworkSecret::new("secret", network);
 
     let address = SocketAddr::from(([10, 0, 0, 1], 4433));
@@ -175,25 +174,31 @@ fn computed() -> Vec<(&'static str, Vec<u8>)> {
     let group_key = GroupKey::from_secret("key");
     let write_key = WriteKey::from_secret("write");
     let group = group_key.group_id(Some(&write_key.verifier()));
-    let session = AdminSession { group, exporter };
+    let session = |kind| GroupSession {
+        kind,
+        group,
+        binding,
+    };
     let access = WriteAccess::Writer(write_key.clone());
-    let member = MemberProof::new(&session, &group_key, &access);
+    let answer = |kind| encoded(&MemberProof::new(&session(kind), &group_key, &access));
     let keys = OperatorKeys {
-        candidates: vec![group_key],
+        candidates: vec![group_key.clone()],
         is_secret: true,
         write_key: Some(write_key),
     };
+    let request = |kind| encoded(&OperatorProof::new(&session(kind), &keys));
+    let bond = binding.local_transcript(wire::Purpose::Bond(group));
 
     vec![
         ("hello of an open network", hello(None).into()),
         ("hello with a secret", hello(Some(&secret)).into()),
         ("signed peer entry", encoded(&entry)),
         ("group id", encoded(&group)),
-        ("member proof", encoded(&member)),
-        (
-            "operator proof",
-            encoded(&OperatorProof::new(&session, &keys)),
-        ),
+        ("bond transcript", bond.as_bytes().into()),
+        ("client request proof", request(SessionKind::Client)),
+        ("client answer proof", answer(SessionKind::Client)),
+        ("admin request proof", request(SessionKind::Admin)),
+        ("admin answer proof", answer(SessionKind::Admin)),
         ("stream segment", segment(false)),
         ("filtered stream segment", segment(true)),
         (

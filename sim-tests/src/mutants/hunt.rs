@@ -120,6 +120,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ProofOfEitherEnd
         | Mutant::ProofOfAnyLink
+        | Mutant::ProofOfKeyOnly
         | Mutant::BulkStreamOvertakes
         | Mutant::ControlStreamOvertakes
         | Mutant::LaterReadConfirmed

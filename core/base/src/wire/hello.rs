@@ -1,24 +1,18 @@
 //! The admission handshake, which is the first frame in each direction on every connection.
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use super::CloseCode;
-use crate::id::{Incarnation, NetworkId, PeerId, derive_once};
+use super::{ChannelBinding, CloseCode, Proof, ProofKey, Purpose};
+use crate::id::{Incarnation, NetworkId, derive_once};
 use crate::time::Duration;
-use crate::wire::Side;
 
 /// The maximum length of a hello in bytes.
 pub const HELLO_LEN_MAX: usize = 4 * 1_024;
 
 /// The time for which each side waits for the peer's hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The TLS exporter label for the keying material of admission proofs.
-pub const HELLO_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-hello";
 
 /// The supported versions of all wire formats that are not versioned separately.
 ///
@@ -56,20 +50,7 @@ pub struct Hello {
     /// The sender's incarnation.
     pub incarnation: Incarnation,
     /// The proof that the sender knows the network id, and the secret if the network has one.
-    pub proof: [u8; 32],
-}
-
-/// The properties of a connection to which a proof is bound. Both sides know them.
-#[derive(Clone, Copy, Debug)]
-pub struct HelloContext {
-    /// The network of the local node.
-    pub network: NetworkId,
-    /// The keying material that is exported from the connection with [`HELLO_EXPORTER_LABEL`].
-    pub exporter: [u8; 32],
-    /// The peer that initiated the connection.
-    pub dialer: PeerId,
-    /// The peer that accepted the connection.
-    pub acceptor: PeerId,
+    pub proof: Proof,
 }
 
 /// The reason why a peer's handshake was rejected.
@@ -105,24 +86,25 @@ impl HelloError {
 }
 
 impl Hello {
-    /// Creates the hello of the node at `side`. The hello proves knowledge of `secret`, or of the
-    /// network id if `secret` is `None`.
+    /// Creates this node's hello for the connection of `binding`. The hello proves knowledge of
+    /// `secret`, or of the network id if `secret` is `None`.
     #[must_use]
     pub fn new(
-        side: Side,
-        context: &HelloContext,
+        binding: &ChannelBinding,
+        network: NetworkId,
         secret: Option<&NetworkSecret>,
         incarnation: Incarnation,
     ) -> Self {
-        let open = NetworkSecret::open(context.network);
+        let open = NetworkSecret::open(network);
+        let transcript = binding.local_transcript(Purpose::Hello(network));
         Self {
             versions: WIRE_VERSIONS,
             incarnation,
-            proof: secret.unwrap_or(&open).prove(side, context),
+            proof: secret.unwrap_or(&open).proof_key().prove(&transcript),
         }
     }
 
-    /// Verifies the hello of the peer at `peer_side`, and returns which of `secrets` it proves.
+    /// Verifies the hello of the peer of `binding`, and returns which of `secrets` it proves.
     ///
     /// If `secrets` is empty, the peer must prove the network id, and the result is `None`.
     ///
@@ -131,13 +113,14 @@ impl Hello {
     /// [`HelloError::WrongVersion`] if the nodes have no wire version in common.
     pub fn verify<'a>(
         &self,
-        peer_side: Side,
-        context: &HelloContext,
+        binding: &ChannelBinding,
+        network: NetworkId,
         secrets: &'a [NetworkSecret],
     ) -> Result<Option<&'a NetworkSecret>, HelloError> {
-        let proves = |secret: &NetworkSecret| secret.verify(peer_side, context, &self.proof);
+        let transcript = binding.peer_transcript(Purpose::Hello(network));
+        let proves = |secret: &NetworkSecret| secret.proof_key().verify(&transcript, &self.proof);
         let proved = secrets.iter().find(|secret| proves(secret));
-        let is_open = secrets.is_empty() && proves(&NetworkSecret::open(context.network));
+        let is_open = secrets.is_empty() && proves(&NetworkSecret::open(network));
         // The proof is checked first, so that an unauthenticated peer does not learn this node's
         // versions.
         if proved.is_none() && !is_open {
@@ -191,38 +174,13 @@ impl NetworkSecret {
         ))
     }
 
-    /// Returns the proof that the node at `side` of the connection knows the secret.
-    ///
-    /// The exported keying material binds the proof to the connection, which prevents replay on
-    /// another connection. The side and both peer ids are included to prevent reflection.
-    #[must_use]
-    pub fn prove(&self, side: Side, context: &HelloContext) -> [u8; 32] {
-        self.mac(side, context).finalize().into_bytes().into()
-    }
-
     /// Derives a subkey for `purpose`, which reveals neither the secret nor any other subkey.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.0)
     }
 
-    fn verify(&self, side: Side, context: &HelloContext, proof: &[u8; 32]) -> bool {
-        // Compares in constant time.
-        self.mac(side, context).verify_slice(proof).is_ok()
-    }
-
-    fn mac(&self, side: Side, context: &HelloContext) -> Hmac<Sha256> {
-        let mut mac =
-            Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes keys of any length");
-        mac.update(b"smalti network admission 1");
-        mac.update(match side {
-            Side::Dialer => b"dialer  ",
-            Side::Acceptor => b"acceptor",
-        });
-        mac.update(&context.exporter);
-        mac.update(context.dialer.as_bytes());
-        mac.update(context.acceptor.as_bytes());
-        mac.update(context.network.as_bytes());
-        mac
+    fn proof_key(&self) -> ProofKey {
+        ProofKey::derive(&self.0)
     }
 }
 
@@ -235,143 +193,60 @@ impl std::fmt::Debug for NetworkSecret {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::SecretKey;
+    use crate::id::PeerId;
 
-    fn context() -> HelloContext {
-        HelloContext {
-            network: NetworkId::from("net"),
-            exporter: [7; 32],
-            dialer: SecretKey::from("dialer").peer_id(),
-            acceptor: SecretKey::from("acceptor").peer_id(),
-        }
+    const NETWORK: NetworkId = NetworkId::named("net");
+    const SENDER: ChannelBinding = ChannelBinding {
+        local: PeerId::from_bytes([1; 32]),
+        peer: PeerId::from_bytes([2; 32]),
+        exporter: [7; 32],
+    };
+
+    fn secret(digits: &str) -> NetworkSecret {
+        NetworkSecret::new(&digits.repeat(32), NETWORK)
     }
 
-    fn hello(secret: Option<&NetworkSecret>, side: Side) -> Hello {
-        Hello::new(side, &context(), secret, Incarnation::from_bytes([1; 16]))
+    fn hello(secret: Option<&NetworkSecret>) -> Hello {
+        Hello::new(&SENDER, NETWORK, secret, Incarnation::from_bytes([1; 16]))
     }
 
-    /// Verifies a hello, and returns whether it proved a secret.
-    fn verified(
-        hello: &Hello,
-        side: Side,
-        context: &HelloContext,
-        secrets: &[NetworkSecret],
-    ) -> Result<bool, HelloError> {
-        let proved = hello.verify(side, context, secrets);
-        proved.map(|secret| secret.is_some())
+    /// Verifies a hello at its receiver, and returns the secret that it has proved.
+    fn verified(hello: &Hello, secrets: &[NetworkSecret]) -> Result<Option<[u8; 32]>, HelloError> {
+        let proved = hello.verify(&SENDER.reversed(), NETWORK, secrets)?;
+        Ok(proved.map(|secret| secret.0))
     }
 
     #[test]
     fn a_generated_secret_is_bound_to_its_network_without_a_slow_hash() {
-        let network = context().network;
-        let secret = NetworkSecret::new(&"07".repeat(32), network);
-        assert_eq!(blake3::keyed_hash(&[7; 32], network.as_bytes()), secret.0);
+        let expected = blake3::keyed_hash(&[7; 32], NETWORK.as_bytes());
+        assert_eq!(expected, secret("07").0);
     }
 
     #[test]
     fn equal_networks_and_secrets_are_admitted() {
-        let secret = NetworkSecret::new("s", context().network);
-        assert_eq!(
-            verified(&hello(None, Side::Dialer), Side::Dialer, &context(), &[]),
-            Ok(false)
-        );
-        let other = NetworkSecret::new("t", context().network);
-        for side in [Side::Dialer, Side::Acceptor] {
-            let hello = hello(Some(&secret), side);
-            let accepted = [other.clone(), secret.clone()];
-            let proved = hello.verify(side, &context(), &accepted).unwrap();
-            assert_eq!(proved.map(|it| it.0), Some(secret.0));
-        }
+        assert_eq!(verified(&hello(None), &[]), Ok(None));
+        let password = NetworkSecret::new("s", NETWORK);
+        let accepted = [NetworkSecret::new("t", NETWORK), password.clone()];
+        let proved = verified(&hello(Some(&password)), &accepted);
+        assert_eq!(proved, Ok(Some(password.0)));
     }
 
     #[test]
-    fn proof_is_bound_to_secret_side_connection_and_peers() {
-        let secret = NetworkSecret::new("s", context().network);
-        let other = NetworkSecret::new("t", context().network);
-        let hello = hello(Some(&secret), Side::Dialer);
+    fn another_secret_or_a_secret_on_only_one_side_is_rejected() {
         let refused = Err(HelloError::NotAdmitted);
-        assert_eq!(
-            verified(
-                &hello,
-                Side::Dialer,
-                &context(),
-                std::slice::from_ref(&other)
-            ),
-            refused,
-            "another secret"
-        );
-        assert_eq!(
-            verified(
-                &hello,
-                Side::Acceptor,
-                &context(),
-                std::slice::from_ref(&secret)
-            ),
-            refused,
-            "reflected"
-        );
-        let replayed = HelloContext {
-            exporter: [8; 32],
-            ..context()
-        };
-        assert_eq!(
-            verified(
-                &hello,
-                Side::Dialer,
-                &replayed,
-                std::slice::from_ref(&secret)
-            ),
-            refused,
-            "replayed"
-        );
-        let swapped = HelloContext {
-            dialer: context().acceptor,
-            acceptor: context().dialer,
-            ..context()
-        };
-        assert_eq!(
-            verified(
-                &hello,
-                Side::Dialer,
-                &swapped,
-                std::slice::from_ref(&secret)
-            ),
-            refused,
-            "other peers"
-        );
-    }
-
-    #[test]
-    fn secret_on_only_one_side_is_rejected() {
-        let secret = NetworkSecret::new("s", context().network);
-        let refused = Err(HelloError::NotAdmitted);
-        let with = hello(Some(&secret), Side::Dialer);
-        let without = hello(None, Side::Dialer);
-        assert_eq!(verified(&with, Side::Dialer, &context(), &[]), refused);
-        assert_eq!(
-            verified(
-                &without,
-                Side::Dialer,
-                &context(),
-                std::slice::from_ref(&secret)
-            ),
-            refused
-        );
+        let with = hello(Some(&secret("01")));
+        assert_eq!(verified(&with, &[secret("02")]), refused);
+        assert_eq!(verified(&with, &[]), refused);
+        assert_eq!(verified(&hello(None), &[secret("01")]), refused);
     }
 
     #[test]
     fn other_networks_and_versions_are_rejected_with_their_codes() {
-        let elsewhere = HelloContext {
-            network: NetworkId::from("other"),
-            ..context()
-        };
-        let mut stranger = hello(None, Side::Dialer);
-        stranger.versions = VersionRange { min: 90, max: 92 };
-        let error = stranger.verify(Side::Dialer, &elsewhere, &[]).unwrap_err();
-        assert_eq!(error.close_code(), CloseCode::NOT_ADMITTED);
-        let mut future = hello(None, Side::Dialer);
+        let mut future = hello(None);
         future.versions = VersionRange { min: 90, max: 92 };
-        let error = future.verify(Side::Dialer, &context(), &[]).unwrap_err();
+        let elsewhere = future.verify(&SENDER.reversed(), NetworkId::from("other"), &[]);
+        assert_eq!(elsewhere.unwrap_err().close_code(), CloseCode::NOT_ADMITTED);
+        let error = verified(&future, &[]).unwrap_err();
         assert_eq!(error.close_code(), CloseCode::WRONG_VERSION);
     }
 

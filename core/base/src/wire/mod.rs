@@ -13,6 +13,7 @@ mod frame;
 mod hello;
 mod host_addr;
 mod peer_addr;
+mod proof;
 
 pub use alpn::{Alpn, Side};
 pub use chunks::Chunks;
@@ -22,11 +23,11 @@ pub use frame::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, append_frame, append_header, encode_frame,
 };
 pub use hello::{
-    HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloContext, HelloError,
-    NetworkSecret, VersionRange, WIRE_VERSIONS,
+    HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloError, NetworkSecret, VersionRange, WIRE_VERSIONS,
 };
 pub use host_addr::HostAddr;
 pub use peer_addr::{ADDRESSES_MAX, PeerAddr, parse_addresses};
+pub use proof::{ChannelBinding, EXPORTER_LABEL, Proof, ProofKey, Purpose, Transcript};
 
 /// The capacity in bytes with which a buffer for one message starts. A buffer that grows from zero
 /// needs five allocations to reach this size.

@@ -103,7 +103,7 @@ pub enum Input {
         /// the peer.
         side: Side,
         /// The connection's TLS keying material, exported with
-        /// [`GROUPS_EXPORTER_LABEL`](super::GROUPS_EXPORTER_LABEL).
+        /// [`EXPORTER_LABEL`](smalti_base::wire::EXPORTER_LABEL).
         exporter: [u8; 32],
     },
     /// The dial that [`Output::Dial`] requested has failed.

@@ -7,14 +7,13 @@ use smalti_base::id::{GroupId, PeerId, Signature};
 use smalti_base::mutant;
 use smalti_base::tie_break::Candidate;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{ChannelBinding, CloseCode, Proof, Purpose};
 
 use super::io::{BondRefusal, BondState, Event, LinkId, Output, UnbondReason};
 use super::messages::{Item, LinkStream};
 use super::ordering::{ReceivedFrame, Sequencer};
 use super::outbox::QueuedItem;
 use super::peer::{BondsContext, Interest};
-use super::proof::{ChannelBinding, Proof};
 use super::reassembly::Reassembly;
 use super::transmitter::Transmitter;
 use crate::Priority;
@@ -41,7 +40,7 @@ pub(super) struct BondLink {
     pub(super) id: LinkId,
     pub(super) candidate: Candidate,
     peer: PeerId,
-    ends: ChannelBinding,
+    binding: ChannelBinding,
     /// The state of each group in which either end has offered a bond. An entry is retained after
     /// this node leaves the group, because the peer may keep sending until it learns of the
     /// departure. Those messages must not be treated as protocol violations.
@@ -145,22 +144,16 @@ impl BondLink {
         exporter: [u8; 32],
         shared: &mut BondsContext,
     ) -> Self {
-        let (dialer, acceptor) = match candidate.side {
-            Side::Dialer => (shared.local, peer),
-            Side::Acceptor => (peer, shared.local),
-        };
-        let is_unbound = mutant!(shared.config, ProofOfAnyLink);
-        let ends = ChannelBinding {
-            // The exporter prevents the replay of a proof from an earlier connection.
-            exporter: if is_unbound { [0; 32] } else { exporter },
-            dialer,
-            acceptor,
+        let binding = ChannelBinding {
+            local: shared.local,
+            peer,
+            exporter,
         };
         Self {
             id,
             candidate,
             peer,
-            ends,
+            binding,
             bonds: BTreeMap::new(),
             held: BTreeMap::new(),
             bonded: 0,
@@ -235,10 +228,10 @@ impl BondLink {
         let Some(keys) = shared.groups.get(&group) else {
             return false;
         };
-        let side = self.candidate.side;
-        let proof = keys.key.prove(side, group, &self.ends);
+        let transcript = self.binding.local_transcript(Purpose::Bond(group));
+        let proof = keys.key.prove(&transcript);
         let known = self.bonds.get(&group).and_then(|bond| bond.own_write);
-        let write = known.or_else(|| keys.write.prove(side, group, &self.ends));
+        let write = known.or_else(|| keys.write.prove(&transcript));
         let bond = self.bond(group);
         bond.own = OwnProof::Active;
         bond.own_write = write;
@@ -410,19 +403,8 @@ impl BondLink {
             }
             return self.count_wasted_offer(now, 1, shared);
         };
-        let peer_side = match self.candidate.side {
-            Side::Dialer => Side::Acceptor,
-            Side::Acceptor => Side::Dialer,
-        };
-        // Reject this node's own proof if the peer sends it back. A reflected proof does not show
-        // that the peer knows the key.
-        let accepts_reflected = mutant!(shared.config, ProofOfEitherEnd);
-        let is_proved = keys.key.verify(peer_side, group, &self.ends, proof)
-            || (accepts_reflected
-                && keys
-                    .key
-                    .verify(self.candidate.side, group, &self.ends, proof));
-        if !is_proved {
+        let transcript = self.binding.peer_transcript(Purpose::Bond(group));
+        if !keys.key.verify(&transcript, proof) {
             return self.on_invalid_proof(now, group, BondRefusal::InvalidProof, interest, shared);
         }
         // If the group requires tickets, a peer without one is not a member, even if it knows the
@@ -468,7 +450,7 @@ impl BondLink {
             if write != known {
                 return Err(LinkClosure::violation(CloseCode::GROUP_WRITE_NOT_PROVED));
             }
-        } else if !is_exempt && !(keys.write).verify(peer_side, group, &self.ends, write.as_ref()) {
+        } else if !is_exempt && !keys.write.verify(&transcript, write.as_ref()) {
             self.on_invalid_proof(now, group, BondRefusal::InvalidWriteProof, interest, shared)?;
             return self.count_wasted_offer(now, WRITE_PROOF_COST, shared);
         }

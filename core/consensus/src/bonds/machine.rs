@@ -19,7 +19,7 @@ use super::messages::{Item, LinkStream, PAYLOAD_LEN_MAX, decode};
 use super::ordering::ReceivedFrame;
 use super::peer::{BondKeys, BondPeer, BondsContext, Dial, Membership};
 use super::ping_sync::PingSync;
-use super::proof::{ProofKey, WriteGuard};
+use super::proof::WriteGuard;
 use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
 
@@ -168,7 +168,7 @@ impl Bonds {
     ) {
         if let Entry::Vacant(entry) = self.shared.groups.entry(group) {
             entry.insert(BondKeys {
-                key: ProofKey::new(key),
+                key: key.proof_key(),
                 write: WriteGuard::new(access),
                 kind,
             });

@@ -6,15 +6,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, Signature};
-use smalti_base::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, encode_into};
-
-use super::proof::Proof;
+use smalti_base::wire::{Alpn, CloseCode, FRAME_HEADER_LEN, Proof, encode_into};
 
 /// The ALPN protocol id of links between group members.
 pub const GROUPS_ALPN: Alpn = Alpn::new("/smalti/groups/1");
-
-/// The TLS exporter label for the keying material to which proofs are bound. The context is empty.
-pub const GROUPS_EXPORTER_LABEL: &[u8] = b"EXPORTER-smalti-groups";
 
 /// The maximum payload length of one message, in bytes.
 pub const PAYLOAD_LEN_MAX: usize = (16 << 20) + (128 << 10);

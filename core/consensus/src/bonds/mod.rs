@@ -31,10 +31,9 @@ pub use machine::Bonds;
 #[cfg(feature = "testing")]
 pub(crate) use messages::ItemHeader;
 pub use messages::{
-    Ack, FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, ITEMS_MAX, Item,
-    ItemError, LinkStream, Offsets, PAYLOAD_LEN_MAX, StreamHeader, decode,
+    Ack, FRAME_LEN_MAX, Fragment, Frame, GROUPS_ALPN, ITEMS_MAX, Item, ItemError, LinkStream,
+    Offsets, PAYLOAD_LEN_MAX, StreamHeader, decode,
 };
-pub use proof::Proof;
 
 #[cfg(feature = "testing")]
 pub mod testing;

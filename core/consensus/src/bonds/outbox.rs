@@ -5,11 +5,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, Signature};
-use smalti_base::wire::CloseCode;
+use smalti_base::wire::{CloseCode, Proof};
 
 use super::messages::{Ack, FRAGMENT_LEN, Fragment, Frame, FrameBuilder, Item, Offsets};
 use super::ordering::{Dependencies, cost};
-use super::proof::Proof;
 use super::window::{SendWindow, WINDOW_MIN};
 
 /// The maximum total size of the queued messages of one link, in bytes.

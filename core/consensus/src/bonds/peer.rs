@@ -6,11 +6,12 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::ProofKey;
 
 use super::config::Config;
 use super::io::{Event, LinkId, Output, Stats, UnbondReason};
 use super::link::{BondLink, LinkClosure};
-use super::proof::{ProofKey, WriteGuard};
+use super::proof::WriteGuard;
 
 /// The state that all peers of [`Bonds`](super::Bonds) share.
 pub(super) struct BondsContext {

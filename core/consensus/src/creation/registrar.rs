@@ -8,8 +8,8 @@ use smalti_base::time::{Duration, Instant};
 
 use super::io::{Config, Output};
 use super::messages::{
-    Export, LastIds, Obstacle, RegistrarReply, RegistrarStage, RegistrarStatus, Row, Statement,
-    StoredTable, ToClient, ToRegistrar, View,
+    Export, LastIds, Obstacle, PART_ROWS_MAX, RegistrarReply, RegistrarStage, RegistrarStatus, Row,
+    Statement, StoredTable, ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
@@ -24,8 +24,6 @@ const TABLE_MAX: usize = 65_536;
 /// deletion. Each one takes a few kilobytes, and each save writes the whole table.
 const DELETED_MAX: usize = 4_096;
 
-/// The maximum number of rows in one part of the table.
-const PART_ROWS_MAX: usize = 64;
 /// The interval at which rows expire even if no client waits for their group.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -633,6 +631,45 @@ mod tests {
             ..Config::new(PeerId::from_bytes([1; 32]), RUN)
         };
         Registrar::new(Instant::ZERO, config, stored)
+    }
+
+    #[test]
+    fn only_a_credential_for_the_sender_its_run_and_the_group_proves_a_writer() {
+        let node = SecretKey::from_bytes([3; 32]);
+        let access = WriteAccess::Writer(crate::keys::WriteKey::from_bytes([4; 32]));
+        let key = GroupKey::from_bytes([1; 32]);
+        let group = key.group_id(access.verifier().as_ref());
+        let writer = Prover::new(&key, &access, node.clone());
+        let reader = Prover::new(&key, &WriteAccess::Open, node.clone());
+        let of_other_group = Prover::new(&GroupKey::from_bytes([2; 32]), &access, node);
+        let registrar = PeerId::from_bytes([1; 32]);
+        let third = PeerId::from_bytes([5; 32]);
+        let earlier_run = Incarnation::from_bytes([1; 16]);
+        for (attack, credential) in [
+            ("none", writer.credential(CLIENT, RUN)),
+            ("returned", writer.credential(registrar, RUN)),
+            ("forwarded", writer.credential(third, RUN)),
+            ("replayed", writer.credential(CLIENT, earlier_run)),
+            ("without the write key", reader.credential(CLIENT, RUN)),
+            ("of another group", of_other_group.credential(CLIENT, RUN)),
+            ("of a tombstone", writer.tombstone(Deletions::NONE).proof),
+        ] {
+            let statement = Statement {
+                sequence: 1,
+                name: "group".into(),
+                storage: crate::Storage::Durable,
+                claim: Claim::None,
+                attempt: None,
+                credential,
+                deleted: Deletions::NONE,
+                tombstones: Tombstones::default(),
+            };
+            let mut registrar = start(StoredTable::default());
+            registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+            registrar.state(Instant::ZERO, CLIENT, group, statement);
+            let is_writer = registrar.sessions[&CLIENT].groups[&group].is_writer;
+            assert_eq!(is_writer, attack == "none", "{attack}");
+        }
     }
 
     /// Deletes the groups with these numbers. Returns their ids, and the table after a sweep.

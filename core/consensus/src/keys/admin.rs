@@ -1,35 +1,53 @@
-//! The proofs that an operator and a member exchange for an admin command.
+//! The proofs that a client or an operator exchanges with a member of a group.
 //!
-//! The operator proves that it has the keys of a writer. The member proves with a signature that it
+//! The client or operator proves the keys that it has. The member proves with a signature that it
 //! is a writer. The group id alone suffices to verify that signature. This is necessary because an
 //! operator that is authorized by its identity may not have the group key.
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Digest, GroupId, Signature};
+use smalti_base::id::{GroupId, Signature};
+use smalti_base::wire::{ChannelBinding, Proof, Purpose, bounded_list};
 
 use super::{GroupKey, PublicKey, WriteAccess, WriteKey, WriteVerifier};
 
-/// The group and the connection for which a proof is valid.
+/// The maximum number of group keys in a proof. A sender with more keys has already failed, because
+/// its request exceeds the maximum size of a message.
+const MACS_MAX: usize = 4_096;
+
+/// The protocol of a session. A proof for one protocol is invalid in the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionKind {
+    /// A client reads or writes the group's data.
+    Client,
+    /// An operator runs an admin command.
+    Admin,
+}
+
+/// The protocol, the group and the connection for which the proofs of one request are valid.
 #[derive(Clone, Copy, Debug)]
-pub struct AdminSession {
-    /// The group to which the command applies.
+pub struct GroupSession {
+    /// The protocol.
+    pub kind: SessionKind,
+    /// The group to which the request applies.
     pub group: GroupId,
-    /// The TLS exporter of the connection, which prevents replay on another connection.
-    pub exporter: [u8; 32],
+    /// The connection, as this node sees it.
+    pub binding: ChannelBinding,
 }
 
-impl AdminSession {
-    /// Returns the message that `party` authenticates. The messages of the two parties differ, so
-    /// a node cannot reflect the operator's proof.
-    fn message(&self, party: &str) -> [u8; 32] {
-        let parts = [party.as_bytes(), self.group.as_bytes(), &self.exporter];
-        *Digest::of("smalti admin proof", &parts).as_bytes()
+impl GroupSession {
+    const fn request(&self) -> Purpose {
+        match self.kind {
+            SessionKind::Client => Purpose::ClientRequest(self.group),
+            SessionKind::Admin => Purpose::AdminRequest(self.group),
+        }
     }
-}
 
-/// Returns the MAC of `message`. Comparing the result takes constant time.
-fn mac(key: &GroupKey, message: &[u8; 32]) -> blake3::Hash {
-    blake3::keyed_hash(&key.derive("smalti 1 admin proof"), message)
+    const fn answer(&self) -> Purpose {
+        match self.kind {
+            SessionKind::Client => Purpose::ClientAnswer(self.group),
+            SessionKind::Admin => Purpose::AdminAnswer(self.group),
+        }
+    }
 }
 
 /// The keys that an operator has for a group.
@@ -47,38 +65,43 @@ pub struct OperatorKeys {
 /// An operator's proof of its [`OperatorKeys`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OperatorProof {
-    macs: Vec<[u8; 32]>,
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MACS_MAX>")]
+    macs: Vec<Proof>,
     signature: Option<Signature>,
 }
 
 impl OperatorProof {
     /// Creates the proof of `keys`.
     #[must_use]
-    pub fn new(session: &AdminSession, keys: &OperatorKeys) -> Self {
-        let message = session.message("operator");
-        let macs = keys.candidates.iter().map(|key| mac(key, &message).into());
+    pub fn new(session: &GroupSession, keys: &OperatorKeys) -> Self {
+        let transcript = session.binding.local_transcript(session.request());
+        let macs = keys
+            .candidates
+            .iter()
+            .map(|key| key.proof_key().prove(&transcript));
         Self {
             macs: macs.collect(),
             signature: keys
                 .write_key
                 .as_ref()
-                .map(|key| key.signer().sign(&message)),
+                .map(|key| key.signer().sign(transcript.as_bytes())),
         }
     }
 
     /// Returns whether the operator knows `key`.
     #[must_use]
-    pub fn proves_group_key(&self, session: &AdminSession, key: &GroupKey) -> bool {
-        let expected = mac(key, &session.message("operator"));
-        self.macs.iter().any(|mac| expected == *mac)
+    pub fn proves_group_key(&self, session: &GroupSession, key: &GroupKey) -> bool {
+        let transcript = session.binding.peer_transcript(session.request());
+        let key = key.proof_key();
+        self.macs.iter().any(|mac| key.verify(&transcript, mac))
     }
 
     /// Returns whether the operator knows the write key of `verifier`.
     #[must_use]
-    pub fn proves_write_key(&self, session: &AdminSession, verifier: &WriteVerifier) -> bool {
-        let message = session.message("operator");
+    pub fn proves_write_key(&self, session: &GroupSession, verifier: &WriteVerifier) -> bool {
+        let transcript = session.binding.peer_transcript(session.request());
         let signature = self.signature.as_ref();
-        signature.is_some_and(|signature| verifier.verify(&message, signature).is_ok())
+        signature.is_some_and(|signature| verifier.verify(transcript.as_bytes(), signature).is_ok())
     }
 }
 
@@ -87,27 +110,28 @@ impl OperatorProof {
 pub struct MemberProof {
     public: PublicKey,
     signature: Signature,
-    mac: [u8; 32],
+    mac: Proof,
 }
 
 impl MemberProof {
     /// Creates the proof of a node that has `access` to the group of `key`.
     #[must_use]
-    pub fn new(session: &AdminSession, key: &GroupKey, access: &WriteAccess) -> Self {
-        let message = session.message("member");
+    pub fn new(session: &GroupSession, key: &GroupKey, access: &WriteAccess) -> Self {
+        let transcript = session.binding.local_transcript(session.answer());
         Self {
             public: key.public_key(access.verifier().as_ref()),
-            signature: access.signer(key).sign(&message),
-            mac: mac(key, &message).into(),
+            signature: access.signer(key).sign(transcript.as_bytes()),
+            mac: key.proof_key().prove(&transcript),
         }
     }
 
     /// Returns whether the node is a writer of the session's group, and the group uses the secret
     /// keys in `keys`.
     #[must_use]
-    pub fn is_valid(&self, session: &AdminSession, keys: &OperatorKeys) -> bool {
-        let message = session.message("member");
-        if self.public.group_id() != session.group || !self.public.verify(&message, &self.signature)
+    pub fn is_valid(&self, session: &GroupSession, keys: &OperatorKeys) -> bool {
+        let transcript = session.binding.peer_transcript(session.answer());
+        if self.public.group_id() != session.group
+            || !self.public.verify(transcript.as_bytes(), &self.signature)
         {
             return false;
         }
@@ -126,8 +150,89 @@ impl MemberProof {
         };
         // Groups can share a write key, so the signature alone does not prove the group key.
         match keys.candidates.iter().find(is_group_key) {
-            Some(key) => mac(key, &message) == self.mac,
+            Some(key) => key.proof_key().verify(&transcript, &self.mac),
             None => !keys.is_secret,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::PeerId;
+
+    use super::*;
+
+    const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
+    const OTHER_KEY: GroupKey = GroupKey::from_bytes([2; 32]);
+    const WRITE_KEY: WriteKey = WriteKey::from_bytes([3; 32]);
+    const BINDING: ChannelBinding = ChannelBinding {
+        local: PeerId::from_bytes([1; 32]),
+        peer: PeerId::from_bytes([2; 32]),
+        exporter: [7; 32],
+    };
+
+    fn session(binding: ChannelBinding) -> GroupSession {
+        GroupSession {
+            kind: SessionKind::Admin,
+            group: KEY.group_id(Some(&WRITE_KEY.verifier())),
+            binding,
+        }
+    }
+
+    fn keys() -> OperatorKeys {
+        OperatorKeys {
+            candidates: vec![OTHER_KEY, KEY],
+            is_secret: true,
+            write_key: Some(WRITE_KEY),
+        }
+    }
+
+    #[test]
+    fn each_part_of_a_proof_is_valid_only_at_the_receiver_in_its_session() {
+        let verifier = WRITE_KEY.verifier();
+        let sender = session(BINDING);
+        let receiver = session(BINDING.reversed());
+        let operator = OperatorProof::new(&sender, &keys());
+        let member = MemberProof::new(&sender, &KEY, &WriteAccess::Writer(WRITE_KEY));
+        let exporter = [8; 32];
+        let kind = SessionKind::Client;
+        let group = OTHER_KEY.group_id(Some(&verifier));
+        #[rustfmt::skip]
+        let sessions = [
+            (receiver, true),
+            (sender, false),
+            (session(ChannelBinding { exporter, ..receiver.binding }), false),
+            (GroupSession { kind, ..receiver }, false),
+            (GroupSession { group, ..receiver }, false),
+        ];
+        for (session, is_valid) in sessions {
+            assert_eq!(operator.proves_group_key(&session, &KEY), is_valid);
+            assert_eq!(operator.proves_write_key(&session, &verifier), is_valid);
+            assert_eq!(member.is_valid(&session, &keys()), is_valid);
+            let without_keys = OperatorKeys::default();
+            assert_eq!(member.is_valid(&session, &without_keys), is_valid);
+        }
+    }
+
+    #[test]
+    fn a_request_is_not_a_valid_answer() {
+        let sender = session(BINDING);
+        let request = OperatorProof::new(&sender, &keys());
+        let forged = MemberProof {
+            public: KEY.public_key(Some(&WRITE_KEY.verifier())),
+            signature: request.signature.unwrap(),
+            mac: request.macs[1],
+        };
+        assert!(!forged.is_valid(&session(BINDING.reversed()), &keys()));
+    }
+
+    #[test]
+    fn a_writer_of_another_group_with_the_same_write_key_is_not_a_member() {
+        let access = WriteAccess::Writer(WRITE_KEY);
+        let receiver = session(BINDING.reversed());
+        let mut forged = MemberProof::new(&session(BINDING), &OTHER_KEY, &access);
+        assert!(!forged.is_valid(&receiver, &OperatorKeys::default()));
+        forged.public = KEY.public_key(Some(&WRITE_KEY.verifier()));
+        assert!(!forged.is_valid(&receiver, &keys()));
     }
 }

@@ -6,6 +6,7 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, PeerId, SecretKey, Signature, UniqueId, hex};
+use smalti_base::wire::ProofKey;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::WriteVerifier;
@@ -235,8 +236,13 @@ impl GroupKey {
         SecretKey::from_bytes(*self.derive("smalti 1 signing key of a group"))
     }
 
+    /// Returns the key for the proofs of this group key.
+    pub(crate) fn proof_key(&self) -> ProofKey {
+        ProofKey::derive(&self.bytes)
+    }
+
     /// Derives a subkey for `purpose`, which reveals nothing about this key or about other subkeys.
-    pub(crate) fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
+    fn derive(&self, purpose: &str) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key(purpose, &self.bytes))
     }
 }

@@ -4,7 +4,7 @@ mod admin;
 mod key;
 mod write_key;
 
-pub use admin::{AdminSession, MemberProof, OperatorKeys, OperatorProof};
+pub use admin::{GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind};
 pub use key::GroupKey;
 pub(crate) use key::PublicKey;
 pub use write_key::{WriteAccess, WriteKey, WriteVerifier};

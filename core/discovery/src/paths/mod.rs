@@ -701,7 +701,16 @@ mod tests {
                 "{bit}"
             );
         }
+        // Return the probe to its sender, also with the route on which the sender receives.
         let answer = answer_of(&mut fixture, A, &probe_packet[..len])[0].1;
+        let mut rerouted = probe_packet;
+        rerouted[1..HEADER_LEN].copy_from_slice(&answer[1..HEADER_LEN]);
+        for returned in [probe_packet, rerouted] {
+            let mut outgoing = Vec::new();
+            let sender = &mut fixture.ends[0].0;
+            sender.take(now, at(B), &returned, None, || 0, &mut outgoing);
+            assert!(outgoing.is_empty());
+        }
         // Replay the response from another address.
         let mut outgoing = Vec::new();
         fixture.ends[0]

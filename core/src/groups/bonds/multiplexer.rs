@@ -342,7 +342,7 @@ impl BondMultiplexer {
     fn register_link(&self, link: StreamPair, side: Side) {
         let peer = link.control.peer();
         let incarnation = link.control.guard().incarnation();
-        let exporter = link.exporter;
+        let exporter = link.control.guard().binding().exporter;
         let mut turn = self.turn();
         turn.state.links_opened += 1;
         let id = LinkId(turn.state.links_opened);

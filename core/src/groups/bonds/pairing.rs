@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
-use smalti_consensus::bonds::{GROUPS_ALPN, GROUPS_EXPORTER_LABEL, LinkStream, StreamHeader};
+use smalti_consensus::bonds::{GROUPS_ALPN, LinkStream, StreamHeader};
 
 use super::links::BondProtocol;
 use crate::connections::link::Link;
@@ -22,8 +22,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct StreamPair {
     pub(super) control: Link<BondProtocol>,
     pub(super) bulk: Link<BondProtocol>,
-    /// The keying material of the connection.
-    pub(super) exporter: [u8; 32],
 }
 
 /// Identifies a link that a peer is opening.
@@ -55,7 +53,6 @@ impl Pairing {
             Ok::<_, LinkError>(StreamPair {
                 control: open_stream(&guard, link, LinkStream::Control).await?,
                 bulk: open_stream(&guard, link, LinkStream::Bulk).await?,
-                exporter: exporter(&guard)?,
             })
         };
         match tasks.timeout(OPEN_TIMEOUT, "open bond link", open).await {
@@ -78,7 +75,7 @@ impl Pairing {
         stream: Link<BondProtocol>,
         header: StreamHeader,
     ) -> Option<StreamPair> {
-        let exporter = exporter(stream.guard()).ok()?;
+        let exporter = stream.guard().binding().exporter;
         let link = header.link;
         let key = PairingKey { exporter, link };
         let (sender, other) = oneshot::channel();
@@ -97,12 +94,10 @@ impl Pairing {
             LinkStream::Control => StreamPair {
                 control: stream,
                 bulk: other,
-                exporter,
             },
             LinkStream::Bulk => StreamPair {
                 control: other,
                 bulk: stream,
-                exporter,
             },
         })
     }
@@ -129,9 +124,4 @@ async fn open_stream(
     let mut opened = guard.open::<BondProtocol>().await?;
     opened.send(&StreamHeader { link, stream }).await?;
     Ok(opened)
-}
-
-fn exporter(guard: &ConnectionGuard) -> Result<[u8; 32], LinkError> {
-    let connection = guard.connection();
-    Ok(connection.export_keying_material(GROUPS_EXPORTER_LABEL, b"")?)
 }

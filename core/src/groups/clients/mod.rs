@@ -25,3 +25,5 @@ pub(crate) use event_client::{EventClient, Followed};
 pub(crate) use handle::WatchSlot;
 pub use handle::{Gateway, GroupClient};
 pub(crate) use server::{ClientProtocol, serve};
+#[cfg(feature = "testing")]
+pub use target::request_events;

@@ -13,7 +13,7 @@ use smalti_consensus::clients::{
     MESSAGE_LEN_MAX, Service,
 };
 use smalti_consensus::events::EventReply;
-use smalti_consensus::keys::{AdminSession, MemberProof};
+use smalti_consensus::keys::{GroupSession, MemberProof, SessionKind};
 
 use super::event_server::send_events;
 use super::gateway::{AcceptedClient, GatewayStream, check_health};
@@ -21,7 +21,6 @@ use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol}
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::Stopped;
 use crate::groups::{Groups, Keyring};
-use crate::runtime::Connection;
 use crate::tickets::{Gate, while_admitted};
 
 /// The approximate memory of an idle stream in bytes.
@@ -43,19 +42,13 @@ impl Protocol for ClientProtocol {
 /// The member's answer to a request.
 pub(super) type RequestAnswer = Result<GatewayAccepted, GatewayRefusal>;
 
-/// Returns the session that binds the proofs for `group` to `connection`.
-pub(super) fn session(
-    groups: &Groups,
-    connection: &dyn Connection,
-    group: GroupId,
-) -> Result<AdminSession, LinkError> {
-    // A node's connection to itself has no keys, and its proofs never leave the process.
-    let exporter = if connection.peer() == groups.0.local {
-        [0; 32]
-    } else {
-        connection.export_keying_material(b"smalti clients 1", b"")?
-    };
-    Ok(AdminSession { group, exporter })
+/// Returns the session to which the proofs on `link` are bound.
+pub(super) fn session(link: &Link<ClientProtocol>, group: GroupId) -> GroupSession {
+    GroupSession {
+        kind: SessionKind::Client,
+        group,
+        binding: link.guard().binding(),
+    }
 }
 
 pub(super) fn queue(
@@ -94,7 +87,7 @@ pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
 async fn authorize(
     groups: &Groups,
     peer: PeerId,
-    session: &AdminSession,
+    session: &GroupSession,
     request: &ClientRequest,
 ) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
     let keyring = groups.keyring(request.group);
@@ -127,8 +120,8 @@ async fn respond(
 ) -> Result<(), LinkError> {
     let peer = link.peer();
     let group = request.group;
+    let session = session(&link, group);
     let (mut sender, mut receiver) = link.split();
-    let session = session(groups, &**sender.connection(), group)?;
     let authorized = authorize(groups, peer, &session, request).await;
     let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
     queue(&mut sender, &answer)?;

@@ -93,13 +93,9 @@ impl ClientTarget {
     ) -> Result<Result<MemberLink, FollowEnd>, LinkError> {
         let groups = &self.groups;
         let group = self.group;
-        let (mut sender, mut receiver) = groups
-            .0
-            .connections
-            .open::<ClientProtocol>(peer)
-            .await?
-            .split();
-        let session = session(groups, &**sender.connection(), group)?;
+        let link = groups.0.connections.open::<ClientProtocol>(peer).await?;
+        let session = session(&link, group);
+        let (mut sender, mut receiver) = link.split();
         let proof = OperatorProof::new(&session, &self.keys);
         sender
             .send(&ClientRequest {
@@ -133,4 +129,19 @@ impl ClientTarget {
             Err(refusal) => Err(FollowEnd::Refused(refusal)),
         })
     }
+}
+
+/// Requests the events of a group from `peer`, as a client does once it has selected that peer.
+///
+/// # Errors
+/// Fails if `peer` is unreachable, refuses the request, or does not prove that it is a writer.
+#[cfg(feature = "testing")]
+pub async fn request_events(
+    groups: &Groups,
+    peer: PeerId,
+    credentials: GroupCredentials,
+) -> Result<(), FollowEnd> {
+    let service = Service::Events(smalti_consensus::events::EventStart::Oldest, None);
+    let target = ClientTarget::new(groups.clone(), credentials);
+    target.connect(peer, service).await.map(drop)
 }

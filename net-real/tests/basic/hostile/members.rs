@@ -18,8 +18,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_base::wire::{FrameBuffer, Side};
 use smalti_consensus::bonds::{
-    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, GROUPS_EXPORTER_LABEL, Input, Item, LinkId, LinkStream,
-    Output, StreamHeader, decode,
+    Bonds, FRAME_LEN_MAX, GROUPS_ALPN, Input, Item, LinkId, LinkStream, Output, StreamHeader,
+    decode,
 };
 use smalti_consensus::keys::WriteAccess;
 use smalti_core::discovery::{Config, GroupInfo, PeerAddr, PeerEntry};
@@ -187,7 +187,7 @@ impl Attacker {
         let groups = BTreeSet::from([group]);
         let exported = link
             .connection
-            .export_keying_material(GROUPS_EXPORTER_LABEL, b"");
+            .export_keying_material(smalti_base::wire::EXPORTER_LABEL, b"");
         let now = Instant::from_nanos(1);
         for input in [
             Input::Joined {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use smalti::backend::QuicRuntime;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey};
-use smalti_base::wire::{Alpn, HELLO_EXPORTER_LABEL, Hello, HelloContext, Side, encode_frame};
+use smalti_base::wire::{Alpn, ChannelBinding, EXPORTER_LABEL, Hello, encode_frame};
 use smalti_core::Network;
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{
@@ -108,19 +108,13 @@ pub(crate) async fn write(send: &mut Box<dyn SendStream>, bytes: &[u8]) {
 /// Returns the hello that the node `local` sends on `connection` in a network without a secret.
 pub(crate) fn hello(connection: &dyn Connection, local: PeerId, network: &str) -> Vec<u8> {
     let network = NetworkId::from(network);
-    let side = connection.side();
-    let exporter = connection.export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes());
-    let (dialer, acceptor) = match side {
-        Side::Dialer => (local, connection.peer()),
-        Side::Acceptor => (connection.peer(), local),
-    };
-    let context = HelloContext {
-        network,
+    let exporter = connection.export_keying_material(EXPORTER_LABEL, b"");
+    let binding = ChannelBinding {
+        local,
+        peer: connection.peer(),
         exporter: exporter.expect("the connection is open"),
-        dialer,
-        acceptor,
     };
-    let hello = Hello::new(side, &context, None, Incarnation::from_bytes([9; 16]));
+    let hello = Hello::new(&binding, network, None, Incarnation::from_bytes([9; 16]));
     let mut frame = BytesMut::new();
     encode_frame(&hello, 4_096, &mut frame).expect("a hello fits");
     frame.to_vec()

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::unique_id;
-use smalti_consensus::keys::{AdminSession, MemberProof, OperatorKeys, OperatorProof, WriteAccess};
 use smalti_core::admin::Backup;
 use smalti_core::admin::Operation;
 use smalti_core::collections::{CollectionConfig, Map};
@@ -355,47 +354,6 @@ fn a_named_operator_with_keys_accepts_only_the_group_of_those_keys() {
         .duration(secs(120))
         .run()
         .expect("the simulation should succeed");
-}
-
-#[test]
-fn proofs_are_valid_only_for_their_connection_and_group() {
-    let verifier = WRITE_KEY.verifier();
-    let session = AdminSession {
-        group: KEY.group_id(Some(&verifier)),
-        exporter: [1; 32],
-    };
-    let keys = OperatorKeys {
-        candidates: vec![OTHER_KEY, KEY],
-        is_secret: true,
-        write_key: Some(WRITE_KEY),
-    };
-    let access = WriteAccess::Writer(WRITE_KEY);
-    let operator = OperatorProof::new(&session, &keys);
-    let member = MemberProof::new(&session, &KEY, &access);
-    let exporter = [2; 32];
-    let group = OTHER_KEY.group_id(Some(&verifier));
-    for (session, is_valid) in [
-        (session, true),
-        (
-            AdminSession {
-                exporter,
-                ..session
-            },
-            false,
-        ),
-        (AdminSession { group, ..session }, false),
-    ] {
-        assert_eq!(operator.proves_group_key(&session, &KEY), is_valid);
-        assert_eq!(operator.proves_write_key(&session, &verifier), is_valid);
-        assert_eq!(member.is_valid(&session, &keys), is_valid);
-        assert_eq!(
-            member.is_valid(&session, &OperatorKeys::default()),
-            is_valid
-        );
-    }
-    // A proof for this session is invalid if it is signed by a writer of another group.
-    let forged = MemberProof::new(&session, &OTHER_KEY, &access);
-    assert!(!forged.is_valid(&session, &OperatorKeys::default()));
 }
 
 fn unauthenticated() -> smalti_core::Error {

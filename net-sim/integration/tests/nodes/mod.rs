@@ -1,11 +1,13 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
+mod dishonest_peers;
 mod functions;
 mod leases;
 mod local_causes;
 mod local_delivery;
 mod local_discovery;
 mod locks;
+mod made_up_peers;
 mod overloaded_calls;
 mod scripted_peer;
 mod slow_peers;
@@ -19,6 +21,7 @@ mod streams;
 pub(crate) mod threat_model;
 mod tickets;
 mod undisturbed_calls;
+mod waiting_reads;
 
 #[cfg(feature = "long")]
 mod cancellation;

@@ -14,8 +14,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
 use smalti_base::wire::{
-    Alpn, FrameBuffer, HELLO_EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloContext, Side,
-    append_frame, decode, encode_frame,
+    Alpn, ChannelBinding, EXPORTER_LABEL, FrameBuffer, HELLO_LEN_MAX, Hello, append_frame, decode,
+    encode_frame,
 };
 use smalti_core::discovery::{PeerAddr, SignedPeerEntry};
 use smalti_core::runtime::{
@@ -79,19 +79,8 @@ impl ScriptedPeer {
     pub(super) async fn connect(&self, protocol: Alpn) -> Result<Arc<dyn Connection>, Failure> {
         let connection = self.dial(protocol).await?;
         let network = NetworkId::from("simulation");
-        let context = HelloContext {
-            network,
-            exporter: connection
-                .export_keying_material(HELLO_EXPORTER_LABEL, network.as_bytes())?,
-            dialer: self.id,
-            acceptor: self.node.id,
-        };
-        let hello = Hello::new(
-            Side::Dialer,
-            &context,
-            None,
-            Incarnation::from_bytes([9; 16]),
-        );
+        let binding = binding(self.id, &*connection)?;
+        let hello = Hello::new(&binding, network, None, Incarnation::from_bytes([9; 16]));
         let mut frame = BytesMut::new();
         encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
         let mut stream = FramedStream::from(connection.open().await?);
@@ -121,6 +110,18 @@ impl ScriptedPeer {
             }
         }
     }
+}
+
+/// Returns `connection` as its end `local` sees it.
+pub(super) fn binding(
+    local: PeerId,
+    connection: &dyn Connection,
+) -> Result<ChannelBinding, Failure> {
+    Ok(ChannelBinding {
+        local,
+        peer: connection.peer(),
+        exporter: connection.export_keying_material(EXPORTER_LABEL, b"")?,
+    })
 }
 
 /// A stream of frames.

@@ -6,12 +6,11 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side};
 
 use super::super::link::WASTED_OFFERS_MAX;
 use super::super::machine::GUESTS_MAX;
 use super::super::messages::FrameBuilder;
-use super::super::proof::{ChannelBinding, ProofKey};
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
 use crate::Priority;
@@ -180,21 +179,23 @@ fn frame(items: &[Item]) -> Bytes {
     builder.finish().body()
 }
 
+/// Returns the connection as the peer sees it.
 fn ends() -> ChannelBinding {
     ChannelBinding {
         exporter: EXPORTER,
-        dialer: PEER,
-        acceptor: LOCAL,
+        local: PEER,
+        peer: LOCAL,
     }
 }
 
 /// Returns the peer's offer for group `number`, with a proof of key `with_key`.
 pub(super) fn offer(number: u8, with_key: u8) -> Item {
-    offer_on(&ends(), Side::Dialer, number, with_key)
+    offer_on(&ends(), number, with_key)
 }
 
-fn offer_on(ends: &ChannelBinding, side: Side, number: u8, with_key: u8) -> Item {
-    let proof = ProofKey::new(&key(with_key)).prove(side, group(number), ends);
+fn offer_on(ends: &ChannelBinding, number: u8, with_key: u8) -> Item {
+    let transcript = ends.local_transcript(Purpose::Bond(group(number)));
+    let proof = key(with_key).proof_key().prove(&transcript);
     Item::Offer {
         group: group(number),
         proof,
@@ -247,8 +248,8 @@ fn offer_is_answered_with_the_local_proof() {
         panic!("{sent_items:?}");
     };
     assert_eq!(of, group(1));
-    let key = ProofKey::new(&key(1));
-    assert!(key.verify(Side::Acceptor, of, &ends(), &proof));
+    let transcript = ends().peer_transcript(Purpose::Bond(of));
+    assert!(key(1).proof_key().verify(&transcript, &proof));
     case.receive(&[message(1)]);
     assert!(matches!(
         &case.outputs[..],
@@ -262,13 +263,8 @@ fn proofs_for_another_link_are_refused() {
         exporter: [8; 32],
         ..ends()
     };
-    let crossed = ChannelBinding {
-        dialer: LOCAL,
-        acceptor: PEER,
-        ..ends()
-    };
     let third = ChannelBinding {
-        dialer: PeerId::from_bytes([3; 32]),
+        local: PeerId::from_bytes([3; 32]),
         ..ends()
     };
     let offers = [
@@ -276,17 +272,10 @@ fn proofs_for_another_link_are_refused() {
         ("the key of another shared group", offer(1, 2)),
         (
             "replayed from another connection",
-            offer_on(&replayed, Side::Dialer, 1, 1),
+            offer_on(&replayed, 1, 1),
         ),
-        ("reflected", offer_on(&ends(), Side::Acceptor, 1, 1)),
-        (
-            "reflected from the link of a simultaneous dial",
-            offer_on(&crossed, Side::Acceptor, 1, 1),
-        ),
-        (
-            "created by a third node",
-            offer_on(&third, Side::Dialer, 1, 1),
-        ),
+        ("reflected", offer_on(&ends().reversed(), 1, 1)),
+        ("created by a third node", offer_on(&third, 1, 1)),
     ];
     for (description, offer) in offers {
         let mut case = BondFixture::linked();
@@ -757,7 +746,7 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
     let mut case = BondFixture::bonded();
     case.open(2, PEER, 2, [8; 32]);
     case.events();
-    case.receive_on(2, &[offer_on(&ends, Side::Dialer, 1, 1)]);
+    case.receive_on(2, &[offer_on(&ends, 1, 1)]);
     assert_eq!(
         case.events(),
         [Event::Bonded {

@@ -79,8 +79,9 @@ fn deliberate_bugs_are_detected() {
             "the proof is refused",
         ),
     ];
-    assert_noticed(&noticed_by, |mutant| Config {
-        mutant: Some(mutant),
-        ..Config::default()
+    assert_noticed(&noticed_by, |mutant| {
+        Mutant::enable_on_thread(Some(mutant));
+        Config::default()
     });
+    Mutant::enable_on_thread(None);
 }

@@ -5,11 +5,11 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId, Signature};
 use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::Instant;
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side};
 
 use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
-use super::super::proof::{ChannelBinding, ProofKey, WriteGuard};
+use super::super::proof::WriteGuard;
 use super::super::*;
 use crate::bonds::testing::{BondNetwork, BondsNode, SECOND, group, instant_transport, key};
 use crate::keys::{WriteAccess, WriteKey};
@@ -17,10 +17,11 @@ use crate::keys::{WriteAccess, WriteKey};
 const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 const PEER: PeerId = PeerId::from_bytes([9; 32]);
 const EXPORTER: [u8; 32] = [7; 32];
+/// The connection as the peer sees it.
 const ENDS: ChannelBinding = ChannelBinding {
     exporter: EXPORTER,
-    dialer: PEER,
-    acceptor: LOCAL,
+    local: PEER,
+    peer: LOCAL,
 };
 const NOT_PROVED: CloseCode = CloseCode::GROUP_WRITE_NOT_PROVED;
 
@@ -98,26 +99,27 @@ struct Reaction {
 
 /// Returns an offer from the peer with the given write proof.
 fn offer(write: Option<Signature>) -> Item {
+    let transcript = ENDS.local_transcript(Purpose::Bond(group(1)));
     Item::Offer {
         group: group(1),
-        proof: ProofKey::new(&key(1)).prove(Side::Dialer, group(1), &ENDS),
+        proof: key(1).proof_key().prove(&transcript),
         reply: false,
         write,
     }
 }
 
-fn proof(access: &WriteAccess, side: Side, of: u8, ends: &ChannelBinding) -> Option<Signature> {
-    WriteGuard::new(access).prove(side, group(of), ends)
+fn proof(access: &WriteAccess, of: u8, ends: &ChannelBinding) -> Option<Signature> {
+    WriteGuard::new(access).prove(&ends.local_transcript(Purpose::Bond(group(of))))
 }
 
 fn good() -> Option<Signature> {
-    proof(&writer(), Side::Dialer, 1, &ENDS)
+    proof(&writer(), 1, &ENDS)
 }
 
 /// Returns a write proof that was signed with another key.
 fn wrong() -> Option<Signature> {
     let other = WriteAccess::Writer(WriteKey::from_bytes([2; 32]));
-    proof(&other, Side::Dialer, 1, &ENDS)
+    proof(&other, 1, &ENDS)
 }
 
 fn peer_without_the_write_key_gets_no_bond(config: Config) {
@@ -172,7 +174,8 @@ fn a_node_proves_the_write_key_on_its_own_side_of_the_link() {
     let proved = own(writer(), good());
     assert!(proved.is_some());
     let guard = WriteGuard::new(&writer());
-    assert!(guard.verify(Side::Acceptor, group(1), &ENDS, proved.as_ref()));
+    let transcript = ENDS.peer_transcript(Purpose::Bond(group(1)));
+    assert!(guard.verify(&transcript, proved.as_ref()));
     // A reflected proof is invalid.
     let reaction = WriterFixture::new(writer()).receive(&[offer(proved)]);
     assert_eq!(reaction.refused, Some(BondRefusal::InvalidWriteProof));
@@ -188,9 +191,9 @@ fn wrong_proofs_are_refused_and_then_end_the_link() {
     let wrong = [
         wrong(),
         None,
-        proof(&writer(), Side::Dialer, 2, &ENDS),
-        proof(&writer(), Side::Acceptor, 1, &ENDS),
-        proof(&writer(), Side::Dialer, 1, &another_link),
+        proof(&writer(), 2, &ENDS),
+        proof(&writer(), 1, &ENDS.reversed()),
+        proof(&writer(), 1, &another_link),
     ];
     for write in wrong {
         let mut case = WriterFixture::new(writer());
