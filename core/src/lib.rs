@@ -127,6 +127,7 @@ pub mod primitives {
         Digest, FunctionId, GroupId, Id, Incarnation, NetworkId, PeerId, SecretKey, Signature,
         StoreId, StreamId, Tag, UniqueId,
     };
+    pub use smalti_base::text::{DisplayText, Name};
     pub use smalti_base::time::{Instant, WallTime};
     pub use smalti_base::value::{DecodeError, EncodeError};
     pub use smalti_discovery::OneOrMany;

@@ -64,20 +64,15 @@ fn admin(message: &[u8]) {
 fn inspection(message: &[u8]) {
     let report = &message[1..];
     if let Ok(group) = decode::<GroupReport>(report) {
-        assert_printable(&group.name);
+        assert_one_line(&group.name);
         group.unavailable.iter().for_each(assert_one_line);
         group.conflict.iter().for_each(assert_one_line);
     }
     if let Ok(stream) = decode::<StreamReport>(report) {
-        assert_printable(&stream.name);
+        assert_one_line(&stream.name);
     }
     if let Ok(function) = decode::<FunctionReport>(report) {
-        assert_printable(&function.name);
-    }
-    // In the variants for tags (0) and voters (5), a name follows a 32-byte id. Check the name,
-    // which the transcoder has already decoded once.
-    if let Ok((0 | 5, _, name)) = decode::<(u8, [u8; 32], String)>(message) {
-        assert_printable(&name);
+        assert_one_line(&function.name);
     }
 }
 

@@ -29,7 +29,7 @@ const FILE_ID: FileId = FileId {
 ///
 /// # Panics
 /// Panics if the reader does not return exactly the undamaged records of a file. Also panics if a
-/// backup has an unescaped name, or is accepted without its end record.
+/// backup displays an unescaped name, or is accepted without its end record.
 pub fn run(input: &[u8]) {
     let select: Body = |input| {
         let mut script = Script::new(input);
@@ -98,7 +98,8 @@ fn complete<T>(future: impl Future<Output = T>) -> T {
 fn backup(input: &[u8]) {
     for file in [input, &sealed(input)] {
         if let Ok(backup) = complete(Backup::open(file)) {
-            assert_eq!(backup.info().name(), escape(backup.info().name()));
+            let shown = backup.info().name().to_string();
+            assert_eq!(shown, escape(&shown));
             assert!(complete(backup.verify()).is_err() || file == input);
         }
     }

@@ -1,10 +1,18 @@
-//! Escapes and truncates untrusted text.
+//! Strings that are safe to print.
 //!
 //! A line break in a peer's text could forge a log line, and an escape sequence could control the
-//! operator's terminal. Apply [`escape`] where such text enters the process, so that every later
-//! use is safe. A field of a message uses `#[serde(deserialize_with = "text::deserialize")]`.
+//! operator's terminal. A string in a message, an inspection or a status therefore has one of two
+//! types:
+//!
+//! - [`DisplayText`] is only displayed, like an error message. It is escaped when it is created or
+//!   decoded.
+//! - [`Name`] identifies something. It stays exact, and is escaped when it is formatted.
 
-use serde::{Deserialize, Deserializer};
+use std::fmt::{self, Write as _};
+use std::ops::Deref;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 /// The maximum length of the result of [`escape`], in bytes.
 pub const LEN_MAX: usize = 1_024;
@@ -65,24 +73,141 @@ pub(crate) fn is_unprintable(char: char) -> bool {
         )
 }
 
-/// Deserializes a string and [escapes](escape) it.
-///
-/// # Errors
-/// Returns the deserializer's error if the input is not a string.
-pub fn deserialize<'de, D: Deserializer<'de>, T: From<String>>(from: D) -> Result<T, D::Error> {
-    Ok(escape(&String::deserialize(from)?).into())
+/// Replaces the unprintable characters in the strings of `json` with JSON escapes, which does not
+/// change their values. JSON encoders escape only the characters below U+0020.
+#[must_use]
+pub fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for char in json.chars() {
+        // Valid JSON has line breaks only between its tokens.
+        if char != '\n' && is_unprintable(char) {
+            for unit in char.encode_utf16(&mut [0; 2]) {
+                write!(escaped, "\\u{unit:04x}").expect("writing to a String cannot fail");
+            }
+        } else {
+            escaped.push(char);
+        }
+    }
+    escaped
 }
 
-/// Deserializes a list of strings and [escapes](escape) each string.
+/// One printable line for people to read, such as an error message from another node.
 ///
-/// # Errors
-/// Returns the deserializer's error if the input is not a list of strings.
-pub fn deserialize_list<'de, D: Deserializer<'de>, T: FromIterator<String>>(
-    from: D,
-) -> Result<T, D::Error> {
-    let list = Vec::<String>::deserialize(from)?;
-    Ok(list.iter().map(|text| escape(text)).collect())
+/// Control characters, line separators, bidirectional controls and invisible characters are
+/// replaced with Rust escapes when the text is created or decoded. The result is truncated to 1,024
+/// bytes. The type dereferences to `str`.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::text as primitives; }
+/// let text = smalti::primitives::DisplayText::from("failed\nagain");
+/// assert_eq!(text, r"failed\nagain");
+/// ```
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "UnescapedText")]
+pub struct DisplayText(Box<str>);
+
+/// The encoded form of a [`DisplayText`], whose sender may not have escaped it.
+#[derive(Deserialize)]
+#[serde(rename = "DisplayText")]
+struct UnescapedText(String);
+
+impl From<UnescapedText> for DisplayText {
+    fn from(text: UnescapedText) -> Self {
+        text.0.into()
+    }
 }
+
+impl From<&str> for DisplayText {
+    fn from(text: &str) -> Self {
+        Self(escape(text).into())
+    }
+}
+
+impl From<String> for DisplayText {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl fmt::Display for DisplayText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self)
+    }
+}
+
+/// The exact name of a group, a stream, a function, a tag or a consumer group.
+///
+/// A name can contain any character, and another node may have chosen it. `Display` therefore
+/// escapes and truncates it like a [`DisplayText`], and so does `to_string`. Comparisons,
+/// serialization and the `str` to which the type dereferences use the exact name.
+///
+/// # Examples
+/// ```
+/// # mod smalti { pub use smalti_base::text as primitives; }
+/// let name = smalti::primitives::Name::from("new\norders");
+/// assert_eq!(&*name, "new\norders");
+/// assert_eq!(format!("group {name}"), r"group new\norders");
+/// ```
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Name(Arc<str>);
+
+impl From<&str> for Name {
+    fn from(name: &str) -> Self {
+        Self(name.into())
+    }
+}
+
+impl From<String> for Name {
+    fn from(name: String) -> Self {
+        Self(name.into())
+    }
+}
+
+impl From<Name> for Arc<str> {
+    fn from(name: Name) -> Self {
+        name.0
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&escape(self))
+    }
+}
+
+/// Lets a wrapper of a string be read and compared like that string.
+macro_rules! impl_string_traits {
+    ($($type:ty),*) => {$(
+        impl Deref for $type {
+            type Target = str;
+
+            fn deref(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl PartialEq<str> for $type {
+            fn eq(&self, other: &str) -> bool {
+                **self == *other
+            }
+        }
+
+        impl PartialEq<&str> for $type {
+            fn eq(&self, other: &&str) -> bool {
+                **self == **other
+            }
+        }
+
+        impl fmt::Debug for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Debug::fmt(&**self, f)
+            }
+        }
+    )*};
+}
+
+impl_string_traits!(DisplayText, Name);
 
 #[cfg(test)]
 mod tests {
@@ -95,6 +220,29 @@ mod tests {
         assert_eq!(
             escape("\r\n\t\0\u{1b}\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}"),
             r"\r\n\t\u{0}\u{1b}\u{7f}\u{9b}\u{2028}\u{202e}\u{2066}"
+        );
+    }
+
+    #[test]
+    fn decoded_text_is_escaped_and_a_decoded_name_is_escaped_only_for_display() {
+        let sent = postcard::to_stdvec("a\n\u{1b}").unwrap();
+        let text: DisplayText = postcard::from_bytes(&sent).unwrap();
+        assert_eq!(text, r"a\n\u{1b}");
+        let name: Name = postcard::from_bytes(&sent).unwrap();
+        assert_eq!(name, "a\n\u{1b}");
+        assert_eq!(name.to_string(), *text);
+        assert_eq!(postcard::to_stdvec(&name).unwrap(), sent);
+
+        let long = postcard::to_stdvec(&"a".repeat(2 * LEN_MAX)).unwrap();
+        let text: DisplayText = postcard::from_bytes(&long).unwrap();
+        assert_eq!(text.len(), LEN_MAX);
+    }
+
+    #[test]
+    fn json_retains_its_layout() {
+        assert_eq!(
+            escape_json("[\n  \"ü\\n\u{9b}\u{e0001}\"\n]"),
+            "[\n  \"ü\\n\\u009b\\udb40\\udc01\"\n]"
         );
     }
 

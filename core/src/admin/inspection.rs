@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
-use smalti_base::text;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
+use smalti_base::wire::bounded_list;
+use smalti_consensus::MEMBERS_MAX;
 use smalti_consensus::{Generation, Index, Role, Term};
 
 use super::protocol::{AdminMessage, AdminProtocol};
@@ -26,17 +28,15 @@ const REPORTS_MAX: usize = 10_000;
 /// The maximum number of reasons for refused subscriptions that are reported per stream.
 const REFUSALS_MAX: usize = 8;
 
-/// The maximum length of a reported name, in bytes. Longer names are truncated.
+/// The maximum length of a reported name, in bytes. Longer names are truncated, except for those of
+/// consumer groups, which have their own limit.
 pub(crate) const NAME_LEN_MAX: usize = 100;
 
 /// One part of the response to an inspection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Report {
     /// The name of a tag of the node.
-    Tag(
-        Tag,
-        #[serde(deserialize_with = "text::deserialize")] Box<str>,
-    ),
+    Tag(Tag, Name),
     /// Sent once per group.
     Group(Box<GroupReport>),
     /// Sent once per stream and direction.
@@ -49,21 +49,16 @@ pub(crate) enum Report {
     Disk(DiskMetrics),
     /// The node is one of this many bootstrap peers, and sends its registrations of durable groups.
     Registrar(u32),
-    Registered(
-        GroupId,
-        #[serde(deserialize_with = "text::deserialize")] Box<str>,
-    ),
+    Registered(GroupId, Name),
     /// The name of a voter that has left the catalog.
-    Voter(
-        PeerId,
-        #[serde(deserialize_with = "text::deserialize")] Box<str>,
-    ),
+    Voter(PeerId, Name),
 }
 
 /// The state that a node reports about itself when it is [inspected](crate::admin::Admin::inspect).
 ///
-/// The contents are not verified. All strings are escaped and truncated, so that they are safe to
-/// print.
+/// The contents are not verified. They include names and error messages, but no keys or values.
+/// Each string is a [`Name`] or a [`DisplayText`](crate::primitives::DisplayText), so it is safe to
+/// print with `Display`.
 ///
 /// # Examples
 /// ```no_run
@@ -76,18 +71,18 @@ pub(crate) enum Report {
 /// }
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Inspection {
     /// The names of the node's tags. Tags whose names the node does not know are omitted.
-    pub tags: BTreeMap<Tag, Box<str>>,
+    pub tags: BTreeMap<Tag, Name>,
     /// The size and the health of the node's data directory, if it has one.
     pub disk: Option<DiskMetrics>,
     /// The node's groups, including those of collections.
     pub groups: Vec<GroupReport>,
     /// The durable groups that exist according to the node's registrations, each with its name.
     /// Their members may be unreachable. Empty unless the node serves as a bootstrap peer.
-    pub registered: BTreeMap<GroupId, Box<str>>,
+    pub registered: BTreeMap<GroupId, Name>,
     /// The number of bootstrap peers, if the node serves as one of them.
     pub bootstrap_peers: Option<u32>,
     /// The streams that the node has produced or consumed.
@@ -98,7 +93,7 @@ pub struct Inspection {
     pub histories: Vec<HistoryReport>,
     /// The names of voters that have left the catalog, as [`PeerId::short`] returns them on the
     /// inspected node.
-    pub departed_voters: BTreeMap<PeerId, Box<str>>,
+    pub departed_voters: BTreeMap<PeerId, Name>,
 }
 
 /// The size of the history that a producer retains.
@@ -129,8 +124,7 @@ pub struct FunctionReport {
     /// The id of the function.
     pub function: FunctionId,
     /// The name of the function on the inspected node.
-    #[serde(deserialize_with = "text::deserialize")]
-    pub name: Box<str>,
+    pub name: Name,
     /// Whether the counters describe the node as a handler (`true`) or as a caller (`false`).
     pub is_served: bool,
     /// The number of calls that had a reply.
@@ -148,8 +142,7 @@ pub struct StreamReport {
     /// The id of the stream.
     pub stream: StreamId,
     /// The name of the stream on the inspected node.
-    #[serde(deserialize_with = "text::deserialize")]
-    pub name: Box<str>,
+    pub name: Name,
     /// Whether the counters describe the node as a producer (`true`) or as a consumer (`false`).
     pub is_produced: bool,
     /// The number of messages. A message is counted once per consumer.
@@ -160,6 +153,7 @@ pub struct StreamReport {
     pub missed: u64,
     /// The number of subscriptions of the node's consumers that are currently refused, for up to
     /// eight reasons.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, REFUSALS_MAX>")]
     pub refused: Vec<(SubscriptionRefusal, u64)>,
 }
 
@@ -170,8 +164,7 @@ pub struct GroupReport {
     /// The id of the group.
     pub group: GroupId,
     /// The name of the group on the inspected node.
-    #[serde(deserialize_with = "text::deserialize")]
-    pub name: Box<str>,
+    pub name: Name,
     /// The generation that the node belongs to.
     pub generation: Option<Generation>,
     /// The node's Raft role.
@@ -181,6 +174,7 @@ pub struct GroupReport {
     /// The leader that the node knows, which may be the node itself.
     pub leader: Option<PeerId>,
     /// The voters according to the node's log.
+    #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
     pub voters: Arc<[PeerId]>,
     /// The index of the last entry in the node's log.
     pub last: Index,
@@ -194,6 +188,7 @@ pub struct GroupReport {
     /// Whether the group is [online](crate::groups::GroupConditions::online) on the node.
     pub is_online: bool,
     /// The unreachable voters, if the group has lost its quorum.
+    #[serde(deserialize_with = "decode_missing")]
     pub missing: Option<Arc<[PeerId]>>,
     /// A conflict between two generations of the group, if one is waiting for an operator to
     /// resolve it.
@@ -222,9 +217,16 @@ pub struct ListedGroup {
     /// The id of the group.
     pub group: GroupId,
     /// The name that a member reports, or `None` if no member has answered. It is not verified.
-    pub name: Option<Box<str>>,
+    pub name: Option<Name>,
     /// The nodes that store the group's log and may write, according to the catalog.
     pub members: Vec<PeerId>,
+}
+
+fn decode_missing<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Arc<[PeerId]>>, D::Error> {
+    let missing = Option::<bounded_list::BoundedVec<_, MEMBERS_MAX>>::deserialize(from)?;
+    Ok(missing.map(|peers| peers.0.into()))
 }
 
 impl GroupReport {
@@ -249,21 +251,9 @@ impl GroupReport {
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
             retention: groups.retention(metrics.group),
-            log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| {
-                let mut log = log.stats();
-                let names = log.consumer_groups.iter_mut().map(|(name, _)| name);
-                for name in names.chain(log.blocking_key.as_mut().map(|(_, name)| name)) {
-                    *name = truncate_name(name).into();
-                }
-                log
-            }),
+            log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| log.stats()),
             collection: CollectionKind::find(groups, metrics.group),
-            // Truncate the cause. It can contain a panic message, which could make the report too
-            // large to send.
-            unavailable: metrics.unavailable.map(|reason| match reason {
-                Unavailable::Stopped(cause) => Unavailable::Stopped(text::escape(&cause).into()),
-                other => other,
-            }),
+            unavailable: metrics.unavailable,
         }
     }
 }
@@ -295,9 +285,15 @@ impl From<FunctionMetrics> for FunctionReport {
     }
 }
 
-/// Escapes a name and truncates it to [`NAME_LEN_MAX`].
-fn truncate_name(name: &str) -> Box<str> {
-    text::escape_within(name, NAME_LEN_MAX).into()
+/// Returns `name`, or its start and an ellipsis if it exceeds [`NAME_LEN_MAX`].
+fn truncate_name(name: &str) -> Name {
+    const ELLIPSIS: &str = "...";
+    if name.len() <= NAME_LEN_MAX {
+        return name.into();
+    }
+    let mut ends = (0..=NAME_LEN_MAX - ELLIPSIS.len()).rev();
+    let start = ends.find_map(|end| name.get(..end)).unwrap_or_default();
+    format!("{start}{ELLIPSIS}").into()
 }
 
 /// The components of a node that provide its inspection reports.

@@ -1,6 +1,7 @@
 //! The caller's side of one attempt of a call, after it was passed to a stream.
 
 use bytes::Bytes;
+use smalti_base::text::DisplayText;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::call::{AttemptError, Failure};
 use smalti_messaging::functions::caller_stream::SharedOutcome;
@@ -27,7 +28,7 @@ pub(super) enum HandlerResponse {
     /// The function has run but produced no reply.
     NoReply,
     /// The function has run, but its reply cannot be sent for this reason.
-    Unencodable(String),
+    Unencodable(DisplayText),
 }
 
 impl HandlerResponse {

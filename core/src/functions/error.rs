@@ -131,7 +131,7 @@ pub enum CallError<E> {
     NoReply,
     /// The function has run, but the handler cannot encode its reply or error, or the encoding is
     /// too large. The string describes the cause.
-    UnencodableReply(String),
+    UnencodableReply(text::DisplayText),
     /// The request cannot be encoded and was not sent.
     Encode(#[source] EncodeError),
     /// The encoded request has this many bytes, which is too large. The request was not sent.

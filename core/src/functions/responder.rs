@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::text;
 use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::Datum;
@@ -50,7 +49,7 @@ impl Outgoing {
             },
             Err(error) => {
                 tracing::error!(%error, "failed to encode a reply");
-                Response::Unencodable(text::escape(&error.to_string())).into()
+                Response::Unencodable(error.to_string().into()).into()
             }
         }
     }

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, stream};
 use smalti_base::id::{Digest, FunctionId, PeerId};
-use smalti_base::text;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
@@ -89,8 +88,7 @@ impl ErasedFunction {
         let function = Arc::new((run, encoders));
         let decode = move |request| {
             let request = Q::decode(request);
-            let request =
-                request.map_err(|it| CallRefusal::Undecodable(text::escape(&it.to_string())))?;
+            let request = request.map_err(|it| CallRefusal::Undecodable(it.to_string().into()))?;
             let function = function.clone();
             Ok(Box::new(move |context| {
                 let replies = (function.0)(request, context);

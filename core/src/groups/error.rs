@@ -4,6 +4,7 @@ use std::fmt;
 
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::PeerId;
+use smalti_base::text::DisplayText;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_consensus::VersionLimit;
 use smalti_consensus::clients::WATCHES_MAX;
@@ -23,8 +24,8 @@ impl From<StopReason> for Stopped {
             StopReason::Deleted => Self::Deleted,
             StopReason::Left => Self::Left,
             StopReason::ShutDown => Self::ShutDown,
-            StopReason::Storage(error) => Self::Storage(error.to_string()),
-            StopReason::Snapshot(reason) => Self::Snapshot(reason),
+            StopReason::Storage(error) => Self::Storage(error.to_string().into()),
+            StopReason::Snapshot(reason) => Self::Snapshot(reason.into()),
             StopReason::Differs(difference) => Self::Incompatible(difference),
             StopReason::Diverged(index) => Self::Diverged(index),
             StopReason::HistoryConflict(index) => Self::HistoryConflict(index),
@@ -44,7 +45,7 @@ impl From<StateRefusal> for Stopped {
                 supported,
             },
             StateRefusal::Command(entry, error) => Self::UndecodableCommand { entry, error },
-            StateRefusal::State(reason) => Self::Refused(reason),
+            StateRefusal::State(reason) => Self::Refused(reason.into()),
         }
     }
 }
@@ -156,7 +157,7 @@ pub enum CommandError<C> {
     Undecodable(DecodeError),
     /// The command was applied exactly once, but its output cannot be encoded. The string names the
     /// type and the reason.
-    UnencodableOutput(String),
+    UnencodableOutput(DisplayText),
 }
 
 impl CommandError<()> {

@@ -59,7 +59,7 @@ pub(crate) fn operator_command(
     };
     let log = ExportedLog::find(groups, group).ok_or(OperationRefused::UnknownConsumerGroup)?;
     let mut known = log.stats().consumer_groups.into_iter();
-    let found = known.find(|(name, _)| UniqueId::from(name) == id);
+    let found = known.find(|(name, _)| UniqueId::from(&**name) == id);
     let (name, _) = found.ok_or(OperationRefused::UnknownConsumerGroup)?;
     let state = log.shared.state();
     let existing = |offsets: Range<u64>| {
@@ -83,7 +83,7 @@ pub(crate) fn operator_command(
         }
         ConsumerGroupChange::Delete => LogControl::Delete,
     };
-    let command = LogOperation::Control(name, control);
+    let command = LogOperation::Control(String::from(&*name), control);
     let mut commands = CommandsBuilder::default();
     let written = commands.push_with(|out| LogCommand::encode(&command.into(), out));
     written.expect("a command without a message can always be encoded");

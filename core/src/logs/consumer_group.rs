@@ -12,9 +12,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::bounded_list::BoundedVec;
 use smalti_collections::log::{
-    ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal, MessageKey,
-    Queue, StoredMessage, WorkerFailure,
+    BATCH_MAX, ConsumerSettings, ConsumerStatus, DeadLetter, Granted, LogControl, LogRefusal,
+    MessageKey, Queue, StoredMessage, WorkerFailure,
 };
 
 use super::delivery::{DeliveryState, LogDelivery};
@@ -22,15 +23,12 @@ use super::error::LogError;
 use super::fetch::{FetchError, MessageFetcher};
 use super::handle::{Log, decode};
 use super::member::LogAccess;
-use super::service::LogQuery;
+use super::service::{DEAD_LETTERS_MAX, LogQuery};
 use super::workers::ConsumerGuard;
 use crate::groups::{Generation, ReadMode};
 use crate::runtime::BoxFuture;
 use crate::streams::Start;
 use crate::task::warn_limited;
-
-/// The maximum number of messages that one command claims or acknowledges.
-const BATCH_MAX: usize = 4_096;
 
 fn to_range(offsets: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match offsets.start_bound() {
@@ -105,6 +103,29 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
         Ok(status.ok_or(LogRefusal::UnknownConsumerGroup)?)
     }
 
+    /// Returns the key for which the most messages wait in the consumer group `name`, or `None` if
+    /// no message waits for its key. The read is linearizable.
+    ///
+    /// This key delays the other keys if the [statistics](super::LogStats::blocking_consumer_group)
+    /// name the consumer group.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`consumer_group_status`](Self::consumer_group_status).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// if let Some(key) = log.blocking_key("mailer").await? {
+    ///     println!("the longest backlog has the key {key}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn blocking_key(&self, name: &str) -> Result<Option<MessageKey>, LogError> {
+        let query = LogQuery::BlockingKey(name.to_owned());
+        let key: Result<_, LogRefusal> = self.member.query(ReadMode::Strong, &query).await?;
+        Ok(key?)
+    }
+
     /// Returns the dead letters of the consumer group `name` in ascending order, without delivering
     /// them. The read is linearizable. Use [`read`](Self::read) to obtain their messages.
     ///
@@ -121,14 +142,14 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// ```
     pub async fn list_dead_letters(&self, name: &str) -> Result<Vec<DeadLetter>, LogError> {
         let query = LogQuery::DeadLetters(name.to_owned());
-        match &*self
+        let parts = self
             .member
-            .query_parts::<Vec<_>>(ReadMode::Strong, &query)
-            .await?
-        {
-            [] => Err(LogRefusal::UnknownConsumerGroup.into()),
-            parts => Ok(parts.concat()),
+            .query_parts::<BoundedVec<_, DEAD_LETTERS_MAX>>(ReadMode::Strong, &query)
+            .await?;
+        if parts.is_empty() {
+            return Err(LogRefusal::UnknownConsumerGroup.into());
         }
+        Ok(parts.into_iter().flat_map(|part| part.0).collect())
     }
 
     /// Returns the dead letters at `offsets` to the workers of the consumer group `name`, and
@@ -629,7 +650,7 @@ impl<T: DeserializeOwned> DeliveryReceiver<T> {
         if log.local.is_none() && known == 0 {
             let request = &mut self.request;
             request.take_if(|(requested, _)| requested != missing);
-            let query = LogQuery::Messages(missing.iter().map(|it| it.claimed.offset).collect());
+            let query = LogQuery::messages(missing.iter().map(|it| it.claimed.offset));
             let start = || {
                 (
                     missing.to_vec(),

@@ -44,7 +44,8 @@ pub(super) async fn run(groups: Groups, log: ExportedLog, commands: CommandSende
             // Safety: the clock is read after the state, whose renewals it must not precede.
             let now = runtime.now();
             if now >= warn_at
-                && let Some((key, consumer_group)) = state.blocking_key()
+                && let Some(consumer_group) = state.blocking_consumer_group()
+                && let Ok(Some(key)) = state.blocking_key(&consumer_group)
             {
                 warn_at = now + WARNING_INTERVAL;
                 tracing::warn!(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
+use smalti_base::text::Name;
 use smalti_collections::log::split_key;
 use smalti_consensus::clients::{FollowEnd, GatewayRefusal, KeyFilter};
 use smalti_consensus::events::{
@@ -53,7 +54,7 @@ use crate::task::warn_limited;
 /// ```
 #[must_use]
 pub struct OutputConsumerBuilder<E> {
-    target: Result<(Groups, Arc<str>, GroupCredentials), Error>,
+    target: Result<(Groups, Name, GroupCredentials), Error>,
     start: Result<EventStart, Position>,
     /// This node's events, if the builder was created by a member.
     pub(super) local: Option<Arc<EventStore>>,
@@ -108,7 +109,7 @@ impl<M: StateMachine> Group<M> {
 }
 
 impl<E: Datum> OutputConsumerBuilder<E> {
-    pub(crate) const fn new(target: Result<(Groups, Arc<str>, GroupCredentials), Error>) -> Self {
+    pub(crate) const fn new(target: Result<(Groups, Name, GroupCredentials), Error>) -> Self {
         Self {
             target,
             start: Ok(EventStart::Last(0)),
@@ -302,7 +303,7 @@ struct OutputWorker {
     client: EventClient,
     feed: ConsumerFeed,
     /// The group's name in logs.
-    name: Arc<str>,
+    name: Name,
     is_subscribed: bool,
 }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::wire;
-use smalti_collections::log::{Claimant, LogChore, Queue, QueueName};
+use smalti_base::wire::{self, bounded_list};
+use smalti_collections::log::{BATCH_MAX, Claimant, LogChore, QUEUES_MAX, Queue, QueueName};
 use smalti_consensus::VersionLimit;
 use smalti_consensus::clients::WindowGrowth;
 
@@ -30,7 +30,7 @@ const FETCHERS_MAX: usize = 4;
 const MESSAGES_BYTES: usize = 1 << 20;
 
 /// The maximum number of dead letters in one part of a result.
-const DEAD_LETTERS_MAX: usize = 1_024;
+pub(super) const DEAD_LETTERS_MAX: usize = 1_024;
 
 /// The number of messages that a node should claim from a queue, if the queue exists.
 pub(crate) type Availability = (QueueName, Option<u64>);
@@ -44,18 +44,34 @@ pub(crate) enum LogQuery {
     Stats,
     /// `u64`.
     NextSequence(String),
-    /// `BTreeMap<String, u64>`.
+    /// `Vec<(String, u64)>`.
     Producers,
     /// `Option<ConsumerStatus>`.
     Status(String),
     /// `Vec<DeadLetter>`, with no part if the consumer group does not exist.
     DeadLetters(String),
     /// `Result<StoredMessage, FetchError>` for each offset, up to the first error or about 1 MiB.
-    Messages(Vec<u64>),
+    Messages(#[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")] Vec<FixedOffset>),
     /// `Vec<Availability>`, once a queue has messages for the node. The map has the largest
     /// batch that a worker requests from each queue.
-    Available(Claimant, BTreeMap<QueueName, u32>),
+    Available(
+        Claimant,
+        #[serde(deserialize_with = "bounded_list::map::<_, _, _, QUEUES_MAX>")]
+        BTreeMap<QueueName, u32>,
+    ),
+    /// `Result<Option<MessageKey>, LogRefusal>`.
+    BlockingKey(String),
 }
+
+impl LogQuery {
+    pub(super) fn messages(offsets: impl IntoIterator<Item = u64>) -> Self {
+        Self::Messages(offsets.into_iter().map(u64::to_le_bytes).collect())
+    }
+}
+
+/// An offset in little-endian order. A waiting read is charged for its encoded size, so a variable
+/// length would let it retain eight times its charge.
+type FixedOffset = [u8; 8];
 
 /// The service of a log's member.
 pub(super) struct LogService {
@@ -113,13 +129,14 @@ impl LogService {
             LogQuery::NextSequence(name) => read.send(|| state().next_sequence(&name)).await,
             LogQuery::Producers => {
                 let owned = |(name, next): (&str, u64)| (name.to_owned(), next);
-                read.send(|| BTreeMap::from_iter(state().producers().map(owned)))
+                read.send(|| Vec::from_iter(state().producers().map(owned)))
                     .await
             }
             LogQuery::Status(name) => {
                 let end = log.end();
                 read.send(|| state().status(&name, end)).await
             }
+            LogQuery::BlockingKey(name) => read.send(|| state().blocking_key(&name)).await,
             LogQuery::DeadLetters(name) => {
                 let _turn = read.turn().await;
                 let Some(letters) = state().dead_letters(&name) else {
@@ -132,6 +149,7 @@ impl LogService {
             }
             LogQuery::Messages(offsets) => self.send_messages(&offsets, read).await,
             LogQuery::Available(claimant, queues) => {
+                read.check_may_wait()?;
                 let available = self.wait_for_messages(claimant, &queues, read).await?;
                 read.send(|| available).await
             }
@@ -140,10 +158,11 @@ impl LogService {
 
     async fn send_messages(
         &self,
-        offsets: &[u64],
+        offsets: &[FixedOffset],
         read: &mut ReadContext<'_>,
     ) -> Result<(), ServiceError> {
         let _turn = read.turn().await;
+        let offsets = Vec::from_iter(offsets.iter().copied().map(u64::from_le_bytes));
         let mut fetcher = {
             let mut idle = self.fetchers.lock().ignore_poison();
             let found = idle
@@ -153,7 +172,7 @@ impl LogService {
         };
         let mut bytes = 0;
         for offset in offsets {
-            let fetched = fetcher.fetch(read.groups, &self.log, *offset).await;
+            let fetched = fetcher.fetch(read.groups, &self.log, offset).await;
             if fetched == Err(FetchError::Stopped) {
                 return Err(ServiceError::Unavailable);
             }
@@ -187,7 +206,7 @@ impl LogService {
                 // Liveness: the next message of a busy key must not hide the other keys from a
                 // worker that has room for more.
                 let is_starved = *queue == Queue::Messages && available < Some(u64::from(*batch));
-                let may_admit = is_starved && read.may_write && !running.contains(name);
+                let may_admit = is_starved && !running.contains(name);
                 let chore = state.admission(name).filter(|_| may_admit);
                 drop(state);
                 if let Some(chore) = chore {

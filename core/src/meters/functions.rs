@@ -1,9 +1,9 @@
 //! Metrics of functions.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::FunctionId;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 
 use super::table::{Meter, Meters};
@@ -26,7 +26,7 @@ pub struct FunctionMetrics {
     /// The id of the function.
     pub function: FunctionId,
     /// The name of the function, or its short id if the name is unknown.
-    pub name: Arc<str>,
+    pub name: Name,
     /// Whether the metrics describe calls that this node handled or calls that it made.
     pub served: FunctionRole,
     /// The latency until the first reply. A handler measures from the arrival of the request. A
@@ -63,7 +63,7 @@ impl FunctionMetrics {
     pub(crate) fn new(
         function: FunctionId,
         served: FunctionRole,
-        name: Arc<str>,
+        name: Name,
         counters: &FunctionCounters,
     ) -> Self {
         Self {

@@ -1,10 +1,11 @@
 //! Metrics of streams.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use smalti_base::id::StreamId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_messaging::streams::SubscriptionRefusal;
 use smalti_messaging::streams::is_closing;
@@ -30,7 +31,7 @@ pub struct StreamMetrics {
     pub stream: StreamId,
     /// The name of the stream. If it has no name, this is the name of its message type or its short
     /// id.
-    pub name: Arc<str>,
+    pub name: Name,
     /// Whether the node produced these messages, or consumed them.
     pub direction: Direction,
     /// The number of messages. A message is counted once per consumer.
@@ -115,7 +116,7 @@ impl StreamMetrics {
     pub(crate) fn new(
         stream: StreamId,
         direction: Direction,
-        name: Arc<str>,
+        name: Name,
         counters: &StreamCounters,
     ) -> Self {
         Self {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 
 use crate::task::Tasks;
@@ -30,7 +31,7 @@ pub(crate) struct Meters<K, C> {
 
 #[derive(Default)]
 struct Slot<C> {
-    name: Arc<str>,
+    name: Name,
     counters: C,
     /// The time at which a meter of this slot was last dropped, in nanoseconds.
     closed_at: AtomicU64,
@@ -121,7 +122,7 @@ impl<K: Ord + Copy, C: Default> Meters<K, C> {
     }
 
     /// Calls `read` with the key, the name and the counters of each slot.
-    pub(crate) fn read<R>(&self, read: impl Fn(K, Arc<str>, &C) -> R) -> Vec<R> {
+    pub(crate) fn read<R>(&self, read: impl Fn(K, Name, &C) -> R) -> Vec<R> {
         let mut slots = self.slots.lock().ignore_poison();
         expire(&mut slots, (self.now)());
         let slots = slots.iter();

@@ -1,13 +1,13 @@
 //! Encodes a node's metrics in the OpenMetrics text format.
 
 use std::fmt;
-use std::sync::Arc;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Registry, Unit};
+use smalti_base::text::{Name, escape_within};
 
 use super::{
     Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
@@ -23,7 +23,8 @@ impl Metrics {
     ///
     /// Use this method to serve the metrics from the application's own `/metrics` route. The text
     /// ends with the line `# EOF`. Append it after the application's own metrics, and omit `# EOF`
-    /// from those.
+    /// from those. The cost grows with the number of groups, streams and functions, so cache the
+    /// text if untrusted clients can reach the route.
     ///
     /// # Examples
     /// ```
@@ -34,7 +35,16 @@ impl Metrics {
     /// ```
     #[must_use]
     pub fn encode(&self) -> String {
-        of(self.read())
+        self.read().encode()
+    }
+}
+
+impl MetricsSnapshot {
+    /// Returns this snapshot in the format of [`Metrics::encode`]. Requires the `prometheus`
+    /// feature.
+    #[must_use]
+    pub fn encode(self) -> String {
+        of(self)
     }
 }
 
@@ -64,12 +74,12 @@ fn of(mut reading: MetricsSnapshot) -> String {
 }
 
 /// Appends the id to each duplicate name, because Prometheus treats equal labels as one series.
-fn disambiguate(mut named: Vec<(Direction, String, &mut Arc<str>)>) {
+fn disambiguate(mut named: Vec<(Direction, String, &mut Name)>) {
     named.sort_by(|one, other| (one.0, &*one.2).cmp(&(other.0, &*other.2)));
     for duplicates in named.chunk_by_mut(|one, other| (one.0, &*one.2) == (other.0, &*other.2)) {
         if duplicates.len() > 1 {
             for (_, id, name) in duplicates {
-                **name = format!("{name} {id}").into();
+                **name = format!("{} {id}", &***name).into();
             }
         }
     }
@@ -420,6 +430,15 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
     Ok(())
 }
 
+/// Escapes the unprintable characters of a label's value, which OpenMetrics would pass on. Distinct
+/// values stay distinct, because Prometheus treats equal labels as one series.
+fn escape_label((label, value): (&'static str, &str)) -> (&'static str, String) {
+    (
+        label,
+        escape_within(&value.replace('\\', r"\\"), usize::MAX),
+    )
+}
+
 const fn no_labels() -> Labels<'static, 0> {
     []
 }
@@ -442,7 +461,7 @@ impl MetricsWriter<'_, '_> {
             if N == 0 {
                 write(&mut metric, value)?;
             } else {
-                write(&mut metric.encode_family(&labels)?, value)?;
+                write(&mut metric.encode_family(&labels.map(escape_label))?, value)?;
             }
         }
         Ok(())
@@ -455,7 +474,7 @@ impl MetricsWriter<'_, '_> {
         labels: Labels<'_, N>,
     ) -> fmt::Result {
         let descriptor = self.0.encode_descriptor(name, help, None, MetricType::Info);
-        descriptor?.encode_info(&labels)
+        descriptor?.encode_info(&labels.map(escape_label))
     }
 
     fn gauge<'l, const N: usize>(
@@ -507,7 +526,7 @@ mod tests {
 
     #[test]
     fn duplicate_names_are_disambiguated_by_id() {
-        let mut names = ["prices", "orders", "prices"].map(Arc::<str>::from);
+        let mut names = ["prices", "orders", "prices"].map(Name::from);
         let named = names.iter_mut().zip(["a", "b", "c"]);
         let named = named.map(|(name, id)| (Direction::Produced, id.to_owned(), name));
         disambiguate(named.collect());

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::id::{GroupId, PeerId, StoreId};
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_collections::Collection;
 
@@ -30,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const REFUTATIONS_MAX: usize = 3;
 
 /// The names that a peer has reported for groups.
-type Names = BTreeMap<GroupId, Box<str>>;
+type Names = BTreeMap<GroupId, Name>;
 
 impl Network {
     /// Makes this node a member of every collection of type `C` whose name starts with `prefix`.
@@ -129,10 +130,7 @@ impl Network {
     pub async fn list_groups(&self) -> Vec<ListedGroup> {
         let groups = self.groups();
         let members = groups.members_by_group(&self.discovery().catalog());
-        let own = groups.names().into_iter();
-        let mut names: Names = own
-            .map(|(group, name)| (group, Box::from(&*name)))
-            .collect();
+        let mut names = Names::from_iter(groups.names());
         for attempt in 0..REFUTATIONS_MAX {
             let mut requests: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
             for (group, peers) in members.iter().filter(|it| !names.contains_key(it.0)) {

@@ -778,7 +778,7 @@ impl Streams {
             Err(error) if error.kind() == ErrorKind::Stopped => {
                 self.ended_consumer(Stopped::ShutDown)
             }
-            Err(error) => self.ended_consumer(Stopped::Failed(error.to_string())),
+            Err(error) => self.ended_consumer(Stopped::Failed(error.to_string().into())),
         }
     }
 

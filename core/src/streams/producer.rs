@@ -790,7 +790,7 @@ impl Streams {
             Err(ProducerError::ShuttingDown) => self.ended_producer(Stopped::ShutDown),
             Err(error) => {
                 tracing::warn!(%error, "failed to create a producer");
-                self.ended_producer(Stopped::Failed(error.to_string()))
+                self.ended_producer(Stopped::Failed(error.to_string().into()))
             }
         }
     }

@@ -49,7 +49,7 @@ impl Drop for ProducerGuard {
 /// Returns the reason why the worker of a producer or consumer is being dropped.
 pub(super) fn stop_reason(shutdown: &CancellationToken) -> Stopped {
     if crate::task::is_task_panicking() {
-        Stopped::Failed("the task of the stream panicked; check its predicates".to_owned())
+        Stopped::Failed("the task of the stream panicked; check its predicates".into())
     } else if shutdown.is_cancelled() {
         Stopped::ShutDown
     } else {

@@ -137,7 +137,7 @@ impl<S> StreamView<S> {
         match Condition::when(&self.table, |_| false).await {
             // While the view exists, only a panic closes its consumer.
             Err(Stopped::Closed) => Err(Stopped::Failed(
-                "the view panicked while it was folding or decoding a state".to_owned(),
+                "the view panicked while it was folding or decoding a state".into(),
             )),
             stopped => stopped,
         }

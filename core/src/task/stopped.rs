@@ -1,5 +1,6 @@
 //! The error that all waits return.
 
+use smalti_base::text::DisplayText;
 use smalti_base::value::DecodeError;
 use smalti_consensus::{Difference, Index, Position};
 
@@ -36,23 +37,23 @@ pub enum Stopped {
     /// A producer, consumer or view could not be created, or its task has panicked. The string
     /// describes the cause.
     #[error("{0}")]
-    Failed(String),
+    Failed(DisplayText),
     /// The group was deleted. Joining it again creates an empty group.
     #[error("the group was deleted")]
     Deleted,
     /// The store failed.
     #[error("{0}")]
-    Storage(String),
+    Storage(DisplayText),
     /// The state machine failed to restore a snapshot from another member.
     #[error("the snapshot of another member cannot be restored: {0}")]
-    Snapshot(String),
+    Snapshot(DisplayText),
     /// The node is incompatible with the group. Either the group uses rules that this node does not
     /// support, or it uses a different state machine. The node's stored data is unchanged.
     #[error("{0}")]
     Incompatible(Difference),
     /// The state machine or the task that runs it has panicked.
     #[error("the state machine has panicked: {0}; its state on this node is lost")]
-    Panicked(String),
+    Panicked(DisplayText),
     /// The group has committed a command that requires a later
     /// [version](crate::groups::StateMachine::VERSION) of the state machine. The node's stored data
     /// is unchanged.
@@ -92,7 +93,7 @@ pub enum Stopped {
         /// The position of the entry.
         entry: Position,
         /// The panic message.
-        reason: String,
+        reason: DisplayText,
     },
     /// The local state differs from that of a majority of the voters at this log index. Join the
     /// group again to fetch their state. For a durable group, use an empty data directory.
@@ -128,7 +129,7 @@ pub enum Stopped {
     },
     /// The state machine [rejects](crate::groups::StateMachine::refusal) the group's state.
     #[error("this node's state machine rejects the group's state: {0}")]
-    Refused(String),
+    Refused(DisplayText),
     /// A consumer of a log or of a group's outputs has received messages that a recovery or a
     /// restore has since lost. The group assigns their offsets to other messages.
     #[error(
@@ -169,4 +170,39 @@ pub enum Stopped {
         /// The offset of the next message.
         end: u64,
     },
+}
+
+impl Stopped {
+    /// Describes the reason for peers that may not read the data.
+    ///
+    /// Panics, decoders and state machines can quote keys and values, so their messages are
+    /// omitted. The match is exhaustive, so that each new variant requires this decision.
+    pub(crate) fn public_description(&self) -> DisplayText {
+        const OMITTED: &str = "see the node's log";
+        let mut reason = self.clone();
+        match &mut reason {
+            Self::Failed(detail)
+            | Self::Snapshot(detail)
+            | Self::Panicked(detail)
+            | Self::Poisoned { reason: detail, .. }
+            | Self::Refused(detail) => *detail = OMITTED.into(),
+            Self::UndecodableCommand { error, .. } | Self::UndecodableMessage { error, .. } => {
+                *error = DecodeError::custom(OMITTED);
+            }
+            Self::Left
+            | Self::ShutDown
+            | Self::Closed
+            | Self::Deleted
+            | Self::Storage(_)
+            | Self::Incompatible(_)
+            | Self::IncompatibleVersion { .. }
+            | Self::Diverged(_)
+            | Self::HistoryConflict(_)
+            | Self::EventsDiffer { .. }
+            | Self::OffsetsReused { .. }
+            | Self::SourcesDiffer { .. }
+            | Self::InvalidOffset { .. } => {}
+        }
+        reason.to_string().into()
+    }
 }

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use im::OrdMap;
 use im::ordmap::DiffItem;
 use smalti_base::id::PeerId;
+use smalti_base::text::Name;
 use smalti_discovery::EntryVersion;
 use smalti_discovery::tickets::{GateId, TicketClass};
 use tokio::sync::mpsc;
@@ -92,7 +93,7 @@ impl Gates {
 
     /// Opens a gate, or returns `None` if there are no validators and all peers are admitted.
     /// `name` is used in logs and events.
-    pub(crate) fn open(&self, name: impl Into<Arc<str>>, validators: Validators) -> Option<Gate> {
+    pub(crate) fn open(&self, name: impl Into<Name>, validators: Validators) -> Option<Gate> {
         if validators.is_empty() {
             return None;
         }
@@ -124,7 +125,7 @@ pub(crate) struct Gate(Arc<GateInner>);
 
 struct GateInner {
     id: GateId,
-    name: Arc<str>,
+    name: Name,
     events: mpsc::UnboundedSender<Event>,
     decisions: watch::Receiver<Decisions>,
 }
@@ -141,14 +142,19 @@ impl Gate {
     }
 
     /// Returns the name of the stream, function or group that the gate protects.
-    pub(crate) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &Name {
         &self.0.name
+    }
+
+    /// Returns whether `peer` is admitted, or `None` if it is undecided. Requests no decision.
+    pub(crate) fn known_decision(&self, peer: &PeerId) -> Option<bool> {
+        self.0.decisions.borrow().get(peer).copied()
     }
 
     /// Returns whether `peer` is admitted. If the peer is undecided, requests a decision and
     /// returns `None`.
     pub(crate) fn decision(&self, peer: &PeerId) -> Option<bool> {
-        let decision = self.0.decisions.borrow().get(peer).copied();
+        let decision = self.known_decision(peer);
         if decision.is_none() {
             self.request_decision(peer);
         }

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_discovery::tickets::{
     Decision, Expiration, GateId, Input, Machine, Output, PresentedTickets, TicketClass,
@@ -30,14 +31,14 @@ use crate::watch;
 
 /// The timeout for fetching a peer's tickets, including the dial.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum number of concurrent fetches.
+/// The maximum number of concurrent fetches from peers that this node has never reached.
 const CONCURRENT_FETCHES_MAX: usize = 64;
 
 /// An event for the ticket worker.
 pub(crate) enum Event {
     Opened {
         gate: GateId,
-        name: Arc<str>,
+        name: Name,
         validators: Validators,
         decided: watch::Sender<Decisions>,
     },
@@ -105,7 +106,7 @@ pub(crate) fn start(
 
 /// The worker's state of one gate.
 struct GateState {
-    name: Arc<str>,
+    name: Name,
     validators: Validators,
     decisions: Decisions,
     decided: watch::Sender<Decisions>,
@@ -319,8 +320,11 @@ impl TicketWorker {
         let events = self.events.clone();
         let fetch_slots = self.fetch_slots.clone();
         self.tasks.spawn("ask for tickets", async move {
-            let Ok(_turn) = fetch_slots.acquire_owned().await else {
-                return;
+            // Liveness: made-up peers can occupy all slots, and the tickets of the real peers would
+            // expire while their renewals wait.
+            let _slot = crate::select! {
+                () = connections.reached(peer) => None,
+                slot = fetch_slots.acquire_owned() => slot.ok(),
             };
             let fetching = ticket_store::fetch(&connections, peer, class);
             let tickets = match tasks
@@ -415,7 +419,7 @@ impl TicketWorker {
         }
         self.discovery.notify(Notice::TicketRejected {
             peer,
-            to: gate.name.clone(),
+            to: gate.name.to_string().into(),
             reason: reason.to_string().into(),
         });
     }

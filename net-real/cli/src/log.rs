@@ -56,6 +56,18 @@ pub(crate) enum LogCommand {
     ///
     /// Example: smalti log drop orders billing 17
     Drop(DeadLetterSelection),
+    /// Print the key for which the most messages wait
+    ///
+    /// The command prints nothing if no message waits for its key in the consumer group.
+    ///
+    /// Example: smalti log blocking-key orders billing
+    BlockingKey {
+        #[command(flatten)]
+        arguments: LogArguments,
+
+        /// The name of the consumer group
+        consumer_group: String,
+    },
     /// Delete the messages that wait for a key
     ///
     /// The consumer group skips the messages that wait behind the current message of the key. The
@@ -66,7 +78,7 @@ pub(crate) enum LogCommand {
         #[command(flatten)]
         of: ConsumerGroupSelection,
 
-        /// The key, as `smalti inspect` and `smalti log dead-letters` print it
+        /// The key, as `smalti log blocking-key` and `smalti log dead-letters` print it
         key: String,
     },
     /// Delete a consumer group with its dead letters
@@ -106,9 +118,9 @@ pub(crate) struct DeadLetterSelection {
 impl LogCommand {
     pub(crate) const fn observer(&self) -> &ObserverArguments {
         match self {
-            Self::Read { arguments, .. } | Self::DeadLetters { arguments, .. } => {
-                &arguments.observer
-            }
+            Self::Read { arguments, .. }
+            | Self::DeadLetters { arguments, .. }
+            | Self::BlockingKey { arguments, .. } => &arguments.observer,
             Self::Retention { arguments, .. } => &arguments.observer,
             Self::Requeue(it) | Self::Drop(it) => &it.of.arguments.observer,
             Self::Discard { of, .. } | Self::DeleteConsumerGroup(of) => &of.arguments.observer,
@@ -128,6 +140,10 @@ impl LogCommand {
             } => {
                 return data::log::dead_letters(arguments, consumer_group).await;
             }
+            Self::BlockingKey {
+                arguments,
+                consumer_group,
+            } => return data::log::blocking_key(arguments, consumer_group).await,
             Self::Retention { arguments, change } => (arguments, Action::Retention(change)),
             Self::Requeue(it) => it.of.with(ConsumerGroupAction::Requeue(it.offsets)),
             Self::Drop(it) => it.of.with(ConsumerGroupAction::Drop(it.offsets)),

@@ -9,8 +9,10 @@
 
 mod application;
 mod encodings;
+mod lists;
 mod sampler;
 mod storage;
+mod strings;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

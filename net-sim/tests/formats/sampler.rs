@@ -8,8 +8,8 @@ use std::fmt::Write;
 
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, EnumAccess, Error as _, Expected, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::wire;
@@ -82,6 +82,44 @@ pub(crate) fn describe<T: DeserializeOwned>(bytes: &[u8]) -> Result<(String, Vec
     Ok((sampler.text, sampler.variants))
 }
 
+/// The fields of a type that can hold arbitrary contents, each as `Type.field` or `Type::Variant`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct OpenFields {
+    /// The strings that are neither a `Name` nor a `DisplayText`.
+    pub(crate) strings: BTreeSet<String>,
+    pub(crate) byte_strings: BTreeSet<String>,
+}
+
+/// Adds the open fields of all variants of the format `name` to `fields`.
+pub(crate) fn find_open_fields<T: Serialize + DeserializeOwned>(
+    name: &str,
+    fields: &mut OpenFields,
+) {
+    for bytes in generate::<T>() {
+        let mut sampler = Sampler {
+            encoded: Some(&bytes),
+            owner: name.to_owned(),
+            ..Sampler::default()
+        };
+        T::deserialize(&mut sampler).expect("a sample can be decoded");
+        fields.strings.append(&mut sampler.open.strings);
+        fields.byte_strings.append(&mut sampler.open.byte_strings);
+    }
+}
+
+/// Returns the types of the lists, sets and maps in `T` that accept any number of elements.
+pub(crate) fn unbounded_lists<T: Serialize + DeserializeOwned>() -> BTreeSet<&'static str> {
+    let lists = |bytes: &Vec<u8>| {
+        let mut sampler = Sampler {
+            encoded: Some(bytes),
+            ..Sampler::default()
+        };
+        T::deserialize(&mut sampler).expect("a sample can be decoded");
+        sampler.unbounded_lists
+    };
+    generate::<T>().iter().flat_map(lists).collect()
+}
+
 #[derive(Default)]
 struct Sampler<'de> {
     /// The remaining input, or `None` if the values are generated.
@@ -94,9 +132,33 @@ struct Sampler<'de> {
     counter: u8,
     text: String,
     variants: Vec<Variant>,
+    /// The innermost struct or variant, and the field of it that is being read.
+    owner: String,
+    field: Option<&'static str>,
+    /// Whether the next string is the contents of a `Name` or a `DisplayText`.
+    is_safe_string: bool,
+    open: OpenFields,
+    unbounded_lists: Vec<&'static str>,
 }
 
 impl<'de> Sampler<'de> {
+    /// Reads the contents of the struct or variant `owner`.
+    fn within<V>(&mut self, owner: String, read: impl FnOnce(&mut Self) -> V) -> V {
+        let outer_owner = std::mem::replace(&mut self.owner, owner);
+        let outer_field = self.field.take();
+        let value = read(self);
+        self.owner = outer_owner;
+        self.field = outer_field;
+        value
+    }
+
+    fn location(&self) -> String {
+        match self.field {
+            Some(field) => format!("{}.{field}", self.owner),
+            None => self.owner.clone(),
+        }
+    }
+
     /// Returns the next value of the input, or `generated` if there is no input.
     fn next<T: Deserialize<'de>>(&mut self, generated: T) -> Result<T, Error> {
         match &mut self.encoded {
@@ -113,6 +175,17 @@ impl<'de> Sampler<'de> {
         let value = self.next(generated)?;
         write!(self.text, "{value:?}{suffix}").map_err(Error::custom)?;
         Ok(value)
+    }
+
+    /// Records a list if its `visitor` has no limit.
+    fn check_bound<V: Visitor<'de>>(&mut self, visitor: &V) {
+        let expected: &dyn Expected = visitor;
+        if !expected
+            .to_string()
+            .starts_with(wire::bounded_list::EXPECTING)
+        {
+            self.unbounded_lists.push(std::any::type_name::<V::Value>());
+        }
     }
 
     fn advance(&mut self) {
@@ -182,6 +255,9 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if !std::mem::take(&mut self.is_safe_string) {
+            self.open.strings.insert(self.location());
+        }
         visitor.visit_borrowed_str(self.scalar("text", "")?)
     }
 
@@ -190,6 +266,7 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.open.byte_strings.insert(self.location());
         visitor.visit_borrowed_bytes(self.scalar(BYTES, "")?)
     }
 
@@ -212,18 +289,21 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Error> {
+        self.is_safe_string = ["Name", "DisplayText"].contains(&name);
         visitor.visit_newtype_struct(self)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.check_bound(&visitor);
         let len = self.next(1 + self.padding)?;
         self.elements(Shape::List, len, |elements| visitor.visit_seq(elements))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.check_bound(&visitor);
         let len = self.next(1)?;
         self.elements(Shape::List, len, |elements| visitor.visit_map(elements))
     }
@@ -244,16 +324,16 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.struct_variant(fields, visitor)
+        self.within(name.to_owned(), |it| it.struct_variant(fields, visitor))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        enum_name: &'static str,
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
@@ -268,7 +348,8 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
                 index,
             });
         }
-        visitor.visit_enum(Chosen(self, index as u32))
+        let owner = format!("{enum_name}::{name}");
+        self.within(owner, |it| visitor.visit_enum(Chosen(it, index as u32)))
     }
 }
 
@@ -339,7 +420,10 @@ impl<'de> Elements<'_, 'de> {
             sampler.text.push(' ');
         }
         match self.shape {
-            Shape::Struct(fields) => sampler.text.extend([fields[self.index], ":"]),
+            Shape::Struct(fields) => {
+                sampler.field = Some(fields[self.index]);
+                sampler.text.extend([fields[self.index], ":"]);
+            }
             Shape::List => sampler.is_padding |= sampler.padding > self.index,
             Shape::Tuple => {}
         }

@@ -27,6 +27,8 @@ pub use keys::{PeerId, SecretKey, Signature};
 pub use node_names::{is_valid_node_name, record_node_name};
 use rand::Rng;
 
+use crate::text::Name;
+
 /// Compares two ids bytewise. Ids are the keys of most maps, and two integer comparisons are faster
 /// than a call to `memcmp`.
 #[inline]
@@ -318,8 +320,8 @@ impl<K> Id<K> {
     /// Returns the [name](Self::name) for display, or the first ten hexadecimal digits if the name
     /// is unknown.
     #[must_use]
-    pub fn label(&self) -> String {
-        self.name().map_or_else(|| self.short(), str::to_owned)
+    pub fn label(&self) -> Name {
+        self.name().map_or_else(|| self.short().into(), Name::from)
     }
 }
 
@@ -481,7 +483,7 @@ mod tests {
         assert_eq!(StreamId::from("prices").label(), "prices");
         let from_elsewhere = StreamId::from_bytes(*ORDERS.as_bytes());
         assert_eq!(from_elsewhere, ORDERS);
-        assert_eq!(from_elsewhere.label(), ORDERS.short());
+        assert_eq!(*from_elsewhere.label(), ORDERS.short());
         assert_eq!(StreamId::from(HEX).name(), None);
         assert_eq!(StreamId::from("x".repeat(101)).name(), None);
     }

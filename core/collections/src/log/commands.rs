@@ -5,23 +5,40 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::text::{DisplayText, escape_within};
 use smalti_base::time::{Duration, WallTime};
+use smalti_base::wire::bounded_list;
 
 use super::ids::IDS_MAX;
 use super::keys::{KEY_LEN_MAX, MessageKey};
-use crate::sessions::{Renewal, SessionId};
+use crate::sessions::{EXPIRIES_MAX, Renewal, SessionId};
 
 /// The maximum length of the name of a producer or a consumer group, in bytes.
 pub const NAME_LEN_MAX: usize = 255;
-pub(super) const PRODUCERS_MAX: usize = 4_096;
+/// The maximum number of named producers.
+pub const PRODUCERS_MAX: usize = 4_096;
 pub(super) const CONSUMER_GROUPS_MAX: usize = 256;
 
-/// Escapes and truncates the reason for a dead letter.
+/// The maximum number of queues in a command or a query. It exceeds the number of queues of a log,
+/// so a full query names a missing queue, and is answered immediately.
+pub const QUEUES_MAX: usize = 4 * CONSUMER_GROUPS_MAX;
+
+/// The maximum number of messages that one consumer claims, acknowledges or reads at a time.
+pub const BATCH_MAX: usize = 4_096;
+
+/// The maximum number of messages in one [`LogChore`](super::LogChore).
+pub(super) const CHORE_LEN_MAX: usize = 4_096;
+
+/// The number of messages at which a command claims no further batch, which bounds the size of its
+/// reply. It is also the maximum number of messages that a command returns.
+pub(super) const CLAIMS_MAX: usize = 8_192;
+
+/// Returns the reason for a dead letter, which is truncated to 256 bytes.
 #[must_use]
-pub fn to_reason(text: &str) -> String {
-    smalti_base::text::escape_within(text, 256)
+pub fn to_reason(text: &str) -> DisplayText {
+    escape_within(text, 256).into()
 }
 
 /// Identifies a member of a consumer group among those of one node.
@@ -92,19 +109,26 @@ pub enum LogControl {
     /// Deletes the consumer group.
     Delete,
     /// Completes the messages of these deliveries.
-    Acknowledge(Vec<Claimed>),
+    Acknowledge(#[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")] Vec<Claimed>),
     /// Completes the messages that wait for this key.
     DiscardWaiting(MessageKey),
     /// Ends a delivery without an acknowledgement. The delay replaces the backoff.
     Retry(Claimed, Option<Duration>),
     /// Ends a delivery, and turns its message into a dead letter with this reason.
-    Reject(Claimed, String),
+    Reject(Claimed, DisplayText),
     /// Restarts the timeout of a delivery.
     Extend(Claimed),
     /// Provides the keys of the messages from this offset on.
-    Admit(u64, Vec<Option<MessageKey>>),
+    Admit(
+        u64,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, CHORE_LEN_MAX>")]
+        Vec<Option<MessageKey>>,
+    ),
     /// Provides the payloads of dead letters, and stops waiting for those that are lost.
-    Store(Vec<(u64, StoredMessage)>),
+    Store(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, CHORE_LEN_MAX>")]
+        Vec<(u64, StoredMessage)>,
+    ),
     /// Returns the dead letters at these offsets to the workers.
     RequeueDeadLetters(Range<u64>),
     /// Completes the dead letters at these offsets.
@@ -115,13 +139,30 @@ pub enum LogControl {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Release {
     /// The application has not received these messages.
-    Unreceived(Arc<str>, Vec<Claimed>),
+    Unreceived(
+        Arc<str>,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")] Vec<Claimed>,
+    ),
     /// The node cannot decode or read this message, for the given reason.
-    Unreadable(Arc<str>, Claimed, String),
+    Unreadable(Arc<str>, Claimed, DisplayText),
     /// The node has not received the reply to the update with this sequence number.
     Unanswered(u64),
     /// The application has dropped this consumer, and has not completed its other deliveries.
     Abandoned(ConsumerId),
+}
+
+impl Release {
+    /// Returns the number of messages that the release counts for.
+    pub(super) fn weight(&self) -> usize {
+        match self {
+            Self::Unreceived(_, deliveries) => deliveries.len().max(1),
+            Self::Unreadable(..) | Self::Unanswered(_) | Self::Abandoned(_) => 1,
+        }
+    }
+}
+
+fn decode_releases<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Release>, D::Error> {
+    bounded_list::nested(from, CLAIMS_MAX, Release::weight)
 }
 
 /// A consumer's request for up to `limit` messages.
@@ -137,9 +178,12 @@ pub(super) struct ClaimRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WorkerUpdate {
     pub(super) renewal: Renewal,
+    #[serde(deserialize_with = "decode_releases")]
     pub(super) releases: Vec<Release>,
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, CLAIMS_MAX>")]
     pub(super) requests: Vec<ClaimRequest>,
     /// The queues in which the node waits for a message.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, QUEUES_MAX>")]
     pub(super) waits_in: BTreeSet<QueueName>,
 }
 
@@ -147,7 +191,10 @@ pub(super) struct WorkerUpdate {
 pub(super) enum WorkerOperation {
     Update(WorkerUpdate),
     /// Ends the sessions whose last update still has the given sequence number.
-    Expire(Vec<(SessionId, u64)>),
+    Expire(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, EXPIRIES_MAX>")]
+        Vec<(SessionId, u64)>,
+    ),
 }
 
 /// A command of a [`WorkerClient`](super::WorkerClient).
@@ -166,11 +213,21 @@ impl WorkerCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
     /// The offset and the attempt of each delivery, and the time within which they must end.
-    Messages(Vec<(u64, u32)>, Duration),
+    Messages(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")] Vec<(u64, u32)>,
+        Duration,
+    ),
     /// The consumer group has skipped this many messages instead of delivering any.
     Missed(u64),
     /// The consumer group does not exist.
     UnknownGroup,
+}
+
+fn decode_grants<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Grant>, D::Error> {
+    bounded_list::nested(from, CLAIMS_MAX + BATCH_MAX, |grant| match grant {
+        Grant::Messages(messages, _) => messages.len(),
+        Grant::Missed(_) | Grant::UnknownGroup => 1,
+    })
 }
 
 /// The reply to a [`WorkerCommand`].
@@ -179,6 +236,7 @@ pub struct WorkerReply {
     /// Whether the session exists after the update.
     pub(super) is_open: bool,
     /// The result of each request. The list is empty if the update was ignored.
+    #[serde(deserialize_with = "decode_grants")]
     pub(super) grants: Vec<Grant>,
 }
 

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
+use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, WallTime};
 use smalti_consensus::{ApplyContext, Config, TIME_MAX};
 
@@ -84,7 +85,7 @@ struct Placement {
 struct LastFailure {
     attempts: u32,
     time: WallTime,
-    reason: String,
+    reason: DisplayText,
 }
 
 /// A pending message or a dead letter.

@@ -6,13 +6,14 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{ApplyContext, Config};
 
 use super::commands::{
-    CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl, LogRefusal,
-    NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId, WorkerCommand,
-    WorkerOperation, WorkerReply, WorkerUpdate,
+    CHORE_LEN_MAX, CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl,
+    LogRefusal, NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId,
+    WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate,
 };
 use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, Recipient};
 use super::ids::{IdHash, IdTable};
@@ -34,9 +35,6 @@ const QUEUES: [Queue; 2] = [Queue::Messages, Queue::DeadLetters];
 
 /// The minimum time between two searches for expired producers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The maximum number of messages in one [`LogChore`].
-const CHORE_LEN_MAX: usize = 4_096;
 
 /// A part of the messages that the state needs. Only a node can read messages, so a node must
 /// provide it in a command.
@@ -515,9 +513,9 @@ impl LogState {
         let groups = self.groups.iter();
         LogStats {
             consumer_groups: groups
-                .map(|(name, it)| (name.clone(), it.status(offsets.end)))
+                .map(|(name, it)| (name.as_str().into(), it.status(offsets.end)))
                 .collect(),
-            blocking_key: self.blocking_key(),
+            blocking_consumer_group: self.blocking_consumer_group(),
             producers: self.producers().len() as u64,
             offsets,
             bytes,
@@ -529,13 +527,25 @@ impl LogState {
         WAITING_MAX.saturating_sub(self.groups.values().map(|it| it.keys.waiting()).sum())
     }
 
-    /// See [`LogStats::blocking_key`].
+    /// See [`LogStats::blocking_consumer_group`].
     #[must_use]
-    pub fn blocking_key(&self) -> Option<(MessageKey, String)> {
+    pub fn blocking_consumer_group(&self) -> Option<Name> {
         let groups = (self.spare_waiting() == 0).then_some(&self.groups)?.iter();
-        let keys = groups.flat_map(|(name, it)| it.keys.iter().map(move |key| (key, name)));
-        let ((key, _), name) = keys.max_by_key(|((_, waiting), _)| *waiting)?;
-        Some((key.clone(), name.clone()))
+        let longest_queue = |it: &ConsumerGroup| it.keys.iter().map(|(_, waiting)| waiting).max();
+        let (name, _) = groups.max_by_key(|(_, it)| longest_queue(it))?;
+        Some(name.as_str().into())
+    }
+
+    /// Returns the key for which the most messages wait in the consumer group `name`.
+    ///
+    /// # Errors
+    /// [`LogRefusal::UnknownConsumerGroup`] if the consumer group does not exist.
+    pub fn blocking_key(&self, name: &str) -> Result<Option<MessageKey>, LogRefusal> {
+        let group = self.groups.get(name);
+        let keys = group.ok_or(LogRefusal::UnknownConsumerGroup)?.keys.iter();
+        let blocking = keys.filter(|(_, waiting)| *waiting > 0);
+        let longest = blocking.max_by_key(|(_, waiting)| *waiting);
+        Ok(longest.map(|(key, _)| key.clone()))
     }
 
     /// Returns the keys that have a pending message in the consumer group `name`.

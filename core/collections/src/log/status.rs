@@ -3,11 +3,16 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
+use smalti_base::text::{DisplayText, Name};
 use smalti_base::time::WallTime;
+use smalti_base::wire::bounded_list;
 
+use super::commands::CONSUMER_GROUPS_MAX;
 use super::keys::MessageKey;
 
 /// The state of one member's copy of a log.
+///
+/// The statistics are part of inspections and metrics, so they contain no keys or messages.
 ///
 /// # Examples
 /// ```
@@ -26,10 +31,12 @@ pub struct LogStats {
     /// The number of named producers.
     pub producers: u64,
     /// The name and the progress of each consumer group, in the order of the names.
-    pub consumer_groups: Vec<(String, ConsumerStatus)>,
-    /// The key with the most waiting messages, and the name of its consumer group, if the maximum
-    /// of a million messages wait for their keys. Later messages then wait regardless of their key.
-    pub blocking_key: Option<(MessageKey, String)>,
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, CONSUMER_GROUPS_MAX>")]
+    pub consumer_groups: Vec<(Name, ConsumerStatus)>,
+    /// The consumer group of the key with the most waiting messages, if the maximum of a million
+    /// messages wait for their keys. Later messages then wait regardless of their key.
+    /// `Log::blocking_key` returns that key.
+    pub blocking_consumer_group: Option<Name>,
 }
 
 /// The progress of a consumer group.
@@ -82,5 +89,5 @@ pub struct DeadLetter {
     /// The leader's wall-clock time when the message became a dead letter.
     pub time: WallTime,
     /// The reason why its last delivery to a worker has ended, in at most 256 bytes.
-    pub reason: String,
+    pub reason: DisplayText,
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
+use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
@@ -52,7 +53,7 @@ pub enum ReadFailure {
     /// No gateway has made progress within the timeout.
     TimedOut,
     /// The gateway has rejected the query for this reason.
-    Invalid(String),
+    Invalid(DisplayText),
 }
 
 #[derive(Debug)]
@@ -111,7 +112,7 @@ pub struct ClientMachine {
     /// The status of the current gateway, once it has served this client.
     status: Option<GatewayStatus>,
     /// The calls that were cancelled because a gateway cannot decode them, with the reason.
-    invalid: BTreeMap<CallId, String>,
+    invalid: BTreeMap<CallId, DisplayText>,
     reads: BTreeMap<u64, ClientRead>,
     watches: BTreeMap<u64, PendingWatch>,
     /// The number of watches that were sent to the current gateway, and its last progress report.

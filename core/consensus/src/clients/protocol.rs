@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
@@ -232,7 +233,7 @@ pub enum GatewayMessage {
     /// The effect of an entry on the client's session.
     Applied(Applied),
     /// The gateway has dropped a batch, because the members cannot decode this command.
-    Invalid(SessionId, Sequence, String),
+    Invalid(SessionId, Sequence, DisplayText),
     /// The gateway has reported every command that has reached its log before this probe.
     Probed(u64),
     /// The next bytes of a part that is longer than [`FRAGMENT_LEN`]. Parts are not interleaved.
@@ -240,7 +241,7 @@ pub enum GatewayMessage {
     /// The next part of the result of a read, or the end of that part if fragments precede it.
     Part(u64, Bytes),
     /// Ends a read, with the version that it has seen or the reason why the query is invalid.
-    Answered(u64, Result<Option<Version>, String>),
+    Answered(u64, Result<Option<Version>, DisplayText>),
     /// Of the stream's first watches up to this number, those without an answer have no change up
     /// to this version.
     Progress(u64, Version),

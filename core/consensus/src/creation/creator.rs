@@ -551,7 +551,13 @@ impl Creator {
         if peers.list().entries.is_empty() {
             return Some(Waiting::Searching);
         }
-        let unreachable = || peers.unreachable().into_iter().map(|it| it.0).collect();
+        let unreachable = || {
+            peers
+                .unreachable()
+                .into_iter()
+                .map(|it| it.0.into())
+                .collect()
+        };
         if !self.has_quorum(now, peers, peers.connected().collect()) {
             let expected = peers
                 .expected()

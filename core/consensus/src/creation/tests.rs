@@ -112,7 +112,7 @@ fn a_dns_name_requires_all_addresses(mutant: Option<Mutant>) {
     let waiting = assert_waits(&mut cluster, 1, 50.0);
     assert_eq!(
         waiting,
-        Waiting::Unreachable(["10.0.0.0:4433".to_owned()].into())
+        Waiting::Unreachable(["10.0.0.0:4433".into()].into())
     );
 }
 

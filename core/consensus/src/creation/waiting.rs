@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_base::text;
+use smalti_base::text::DisplayText;
+use smalti_base::wire::bounded_list;
 
+use super::list::SEATS_MAX;
+use super::messages::NAMED_MAX;
 use crate::Difference;
 
 /// The reason why a node can neither join a group nor create it.
@@ -19,7 +22,9 @@ pub enum Waiting {
     /// with the DHT.
     Searching,
     /// No quorum of the bootstrap list is reachable. Holds the unreachable addresses, names or ids.
-    Unreachable(#[serde(deserialize_with = "text::deserialize_list")] Arc<[String]>),
+    Unreachable(
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, SEATS_MAX>")] Arc<[DisplayText]>,
+    ),
     /// The bootstrap list resolves to fewer nodes than this value of `bootstrap_expect`.
     Expected(u32),
     /// A bootstrap peer has no stored state and has not yet reached all other listed peers.
@@ -27,8 +32,8 @@ pub enum Waiting {
         /// The bootstrap peer.
         peer: PeerId,
         /// The listed peers that this node cannot reach.
-        #[serde(deserialize_with = "text::deserialize_list")]
-        unreachable: Arc<[String]>,
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, SEATS_MAX>")]
+        unreachable: Arc<[DisplayText]>,
     },
     /// This bootstrap peer has started without stored state and is waiting for members of existing
     /// groups to reconnect.
@@ -40,10 +45,13 @@ pub enum Waiting {
         /// Whether the group is durable. An in-memory registration expires after 60 s.
         is_durable: bool,
         /// Some of the members that were recently alive.
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")]
         members: Arc<[PeerId]>,
     },
     /// The node's generation is not confirmed, because these nodes have registered another one.
-    CompetingGeneration(Arc<[PeerId]>),
+    CompetingGeneration(
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")] Arc<[PeerId]>,
+    ),
     /// The group does not exist, and the node is configured with `join_only`.
     JoinOnly,
     /// The group was created by a restore that has not completed.
@@ -58,7 +66,8 @@ pub enum Waiting {
 
 impl fmt::Display for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ids = |peers: &[PeerId]| list(&peers.iter().map(PeerId::short).collect::<Vec<_>>());
+        let ids =
+            |peers: &[PeerId]| list(&peers.iter().map(|it| it.short().into()).collect::<Vec<_>>());
         match self {
             Self::Searching => f.write_str("searching for other nodes"),
             Self::Unreachable(peers) => write!(
@@ -130,9 +139,12 @@ impl fmt::Display for Waiting {
 }
 
 /// Formats a list in parentheses, or nothing if the list is empty.
-fn list(items: &[String]) -> String {
+fn list(items: &[DisplayText]) -> String {
     match items {
         [] => String::new(),
-        _ => format!(" ({})", items.join(", ")),
+        _ => format!(
+            " ({})",
+            Vec::from_iter(items.iter().map(|it| &**it)).join(", ")
+        ),
     }
 }

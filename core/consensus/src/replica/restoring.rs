@@ -91,7 +91,7 @@ impl PendingRestore {
                 let is_valid =
                     |it: &EventBatch| it.is_well_formed() && it.epoch != EventEpoch::NONE;
                 if !batches.iter().all(is_valid) {
-                    return RestoreOutcome::Refused("the events are malformed".to_owned());
+                    return RestoreOutcome::Refused("the events are malformed".into());
                 }
                 if let Err(outcome) = check_events(context, config, digest, after) {
                     return outcome;
@@ -133,9 +133,10 @@ impl PendingRestore {
                         context.effects.inspect(|it| it.restore_backup(&stored));
                         Ok(())
                     });
-                put.map_or_else(RestoreOutcome::Refused, |()| RestoreOutcome::Done)
+                let refused = |reason: String| RestoreOutcome::Refused(reason.into());
+                put.map_or_else(refused, |()| RestoreOutcome::Done)
             }
-            Err(error) => RestoreOutcome::Refused(error.to_string()),
+            Err(error) => RestoreOutcome::Refused(error.to_string().into()),
         }
     }
 

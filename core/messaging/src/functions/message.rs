@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, FunctionId};
+use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
-use smalti_base::wire::Alpn;
-use smalti_base::{text, wire};
+use smalti_base::wire;
+use smalti_base::wire::{Alpn, bounded_list};
 pub use smalti_discovery::FUNCTIONS_MAX;
 use smalti_discovery::{EntryVersion, PeerEntry};
 
@@ -19,6 +20,8 @@ pub const PAYLOAD_LEN_MAX: usize = 16 << 20;
 pub const SHARED_LEN_MAX: usize = 16 << 10;
 /// The maximum [size](metadata_len) of a call's metadata.
 pub const METADATA_LEN_MAX: usize = 8 << 10;
+/// The number of empty entries that have the maximum [size](metadata_len).
+const METADATA_ENTRIES_MAX: usize = METADATA_LEN_MAX / 32;
 /// The maximum size in bytes of a message, without a payload that follows it.
 pub const CALL_LEN_MAX: usize = SHARED_LEN_MAX + METADATA_LEN_MAX + 1_024;
 
@@ -96,7 +99,7 @@ pub enum Response {
     NoReply,
     /// The function has run, but its reply or error cannot be sent for this reason. Nothing
     /// follows.
-    Unencodable(#[serde(deserialize_with = "text::deserialize")] String),
+    Unencodable(DisplayText),
     /// The handler has cancelled the call, because the caller's ticket has expired.
     TicketExpired,
     /// The call has ended without a result, for example at its deadline.
@@ -135,6 +138,7 @@ pub struct Call {
     /// Whether the call may queue if the handler is full. Otherwise the handler refuses it.
     pub may_wait: bool,
     /// The application's metadata.
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, METADATA_ENTRIES_MAX>")]
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -163,7 +167,7 @@ pub enum CallRefusal {
     Rejected,
     /// The handler cannot decode the request as its own request type, for this reason.
     #[error("the handler cannot read the request: {0}")]
-    Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
+    Undecodable(DisplayText),
     /// The handler's request, reply or error type has another
     /// [schema digest](crate::datum::Datum::schema), so at least one side has a custom encoding.
     #[error("the handler's types have another encoding; check `Datum::schema`")]
@@ -181,7 +185,9 @@ pub enum CallRefusal {
 
 /// The functions that a node serves according to its catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServedFunctions(BTreeSet<FunctionId>);
+pub struct ServedFunctions(
+    #[serde(deserialize_with = "bounded_list::set::<_, _, FUNCTIONS_MAX>")] BTreeSet<FunctionId>,
+);
 
 impl ServedFunctions {
     /// The key of this list among the [extensions](PeerEntry::extensions) of an entry.

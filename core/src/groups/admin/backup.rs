@@ -11,8 +11,9 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::Error;
 use smalti_base::id::{Digest, GroupId, UniqueId};
+use smalti_base::text::{DisplayText, Name};
 use smalti_base::time::WallTime;
-use smalti_base::{text, wire};
+use smalti_base::wire;
 use smalti_consensus::events::{EVENT_LEN_MAX, EventBatch};
 use smalti_consensus::{CHUNK_LEN_MAX, Replaced, Version};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -37,8 +38,7 @@ const BATCH_LEN_MAX: usize = EVENT_LEN_MAX + (65 << 10);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
     group: GroupId,
-    #[serde(deserialize_with = "text::deserialize")]
-    name: Box<str>,
+    name: Name,
     pub(crate) machine: UniqueId,
     #[serde(with = "smalti_consensus::stored")]
     version: Version,
@@ -101,7 +101,7 @@ impl BackupInfo {
 
     /// Returns the name of the group on the node that took the backup.
     #[must_use]
-    pub const fn name(&self) -> &str {
+    pub const fn name(&self) -> &Name {
         &self.name
     }
 
@@ -351,7 +351,7 @@ pub enum BackupError {
     NotAMember,
     /// The group is currently unavailable.
     #[error("the group is unavailable: {0}")]
-    Unavailable(#[serde(deserialize_with = "text::deserialize")] String),
+    Unavailable(DisplayText),
     /// The data is not a backup, or was written in the format of another version of Smalti.
     #[error("not a backup, or written by another version of Smalti")]
     NotABackup,
@@ -360,13 +360,13 @@ pub enum BackupError {
     Corrupt,
     /// Reading or writing the backup has failed, for this reason.
     #[error("failed to read or write the backup: {0}")]
-    Io(#[serde(deserialize_with = "text::deserialize")] String),
+    Io(DisplayText),
     /// The backup was taken from a group with a different state machine.
     #[error("the backup was taken from a group with a different state machine")]
     StateMachineMismatch,
     /// The state in the backup cannot be decoded.
     #[error("failed to decode the state in the backup: {0}")]
-    Undecodable(#[serde(deserialize_with = "text::deserialize")] String),
+    Undecodable(DisplayText),
     /// The log has had messages that are not from this backup, whose offsets the backup would
     /// reuse.
     #[error(
@@ -393,7 +393,7 @@ impl From<QueryError> for BackupError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Stopped(_) => Self::NotAMember,
-            error => Self::Unavailable(error.to_string()),
+            error => Self::Unavailable(error.to_string().into()),
         }
     }
 }
@@ -402,7 +402,7 @@ impl From<io::Error> for BackupError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Corrupt,
-            _ => Self::Io(error.to_string()),
+            _ => Self::Io(error.to_string().into()),
         }
     }
 }

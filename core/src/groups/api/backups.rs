@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use smalti_base::id::{Digest, GroupId};
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
-use smalti_base::{mutant, text, wire};
+use smalti_base::{mutant, wire};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::events::{EventBatch, EventLineage};
 use smalti_consensus::{
@@ -69,9 +70,7 @@ impl Groups {
         };
         let read = self.read_state(group, consistency, COMMAND_TIMEOUT, |ours| {
             if ours.machine.status().flags.is_restoring {
-                return Err(BackupError::Unavailable(
-                    "a restore is in progress".to_owned(),
-                ));
+                return Err(BackupError::Unavailable("a restore is in progress".into()));
             }
             let replaced = Replaced {
                 version: ours.version.ok_or(BackupError::NotAMember)?,
@@ -94,7 +93,7 @@ impl Groups {
             let encoded = run_blocking(&**runtime, "take a backup", encode).await;
             let Some((Some::<Vec<_>>(part), rest)) = encoded else {
                 let cause = "see the node's log for the cause";
-                return Err(BackupError::Undecodable(cause.to_owned()));
+                return Err(BackupError::Undecodable(cause.into()));
             };
             let is_last = part.len() < PARTS_IN_FLIGHT_MAX;
             for chunk in part {
@@ -233,9 +232,9 @@ impl Groups {
             let required = ours
                 .state
                 .check_backup(&state)
-                .map_err(|RestoreError(reason)| BackupError::Undecodable(text::escape(&reason)))?;
+                .map_err(|RestoreError(reason)| BackupError::Undecodable(reason.into()))?;
             CommandError::check_version(ours.machine.version_limit(), required)
-                .map_err(|error| BackupError::Unavailable(error.to_string()))?;
+                .map_err(|error| BackupError::Unavailable(error.to_string().into()))?;
             let has_room = ours.machine.retained_events().0.end() == 0
                 || ours.machine.status().flags.is_restoring;
             Ok(ours.state.refers_to_events() || (has_events && has_room))
@@ -278,10 +277,10 @@ impl Groups {
         consistency: Consistency,
         timeout: Duration,
         read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
-    ) -> Result<(Arc<str>, R), BackupError> {
+    ) -> Result<(Name, R), BackupError> {
         if self.is_passive(group) {
             return Err(BackupError::Unavailable(
-                OperationRefused::Passive.to_string(),
+                OperationRefused::Passive.to_string().into(),
             ));
         }
         let (reply, answer) = oneshot::channel();
@@ -332,9 +331,12 @@ impl EventPin<'_> {
         match read {
             EventRead::Events(batches) if batches.iter().all(is_ours) => Ok(batches),
             EventRead::Stopped => Err(BackupError::NotAMember),
-            _ => Err(BackupError::Unavailable(format!(
-                "the message at offset {offset} is damaged, and no other member has repaired it"
-            ))),
+            _ => Err(BackupError::Unavailable(
+                format!(
+                    "the message at offset {offset} is damaged, and no other member has repaired it"
+                )
+                .into(),
+            )),
         }
     }
 }
@@ -435,10 +437,10 @@ fn outcome(outcomes: Outcomes) -> Result<Version, BackupError> {
                 Err(_) => Err(BackupError::Unknown),
             },
             Some(Err(Outcome::Cancelled)) => {
-                Err(BackupError::Unavailable("the command timed out".to_owned()))
+                Err(BackupError::Unavailable("the command timed out".into()))
             }
             Some(Err(Outcome::Rejected(it @ (Rejection::Conflict(_) | Rejection::DiskFull)))) => {
-                Err(BackupError::Unavailable(it.to_string()))
+                Err(BackupError::Unavailable(it.to_string().into()))
             }
             Some(Err(Outcome::Rejected(_) | Outcome::Discarded { .. })) => {
                 Err(BackupError::Interrupted)

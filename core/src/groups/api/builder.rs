@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use smalti_base::Error;
 use smalti_base::error::invalid_input;
 use smalti_base::id::GroupId;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, Position, Storage};
@@ -76,7 +77,7 @@ impl Groups {
         GroupBuilder {
             options: JoinOptions {
                 groups: self.clone(),
-                name: key.name().map(Arc::from),
+                name: key.name().map(Name::from),
                 key,
                 family: None,
                 write_key: None,
@@ -302,7 +303,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     }
 
     /// Returns the node's groups, the group's name and the credentials of a client.
-    pub(crate) fn into_reader(self) -> Result<(Groups, Arc<str>, GroupCredentials), Error> {
+    pub(crate) fn into_reader(self) -> Result<(Groups, Name, GroupCredentials), Error> {
         let options = self.options;
         let group = options.key.group_id(options.verifier()?.as_ref());
         let keys = OperatorKeys {
@@ -342,7 +343,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// The default is the name of a [named key](GroupKey::named), and otherwise the first ten
     /// hexadecimal digits of the group id.
-    pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
+    pub fn with_name(mut self, name: impl Into<Name>) -> Self {
         self.options.name = Some(name.into());
         self
     }

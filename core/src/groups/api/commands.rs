@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::VersionLimit;
 use smalti_consensus::{Commands, Term};
@@ -44,7 +45,7 @@ pub(in crate::groups) enum SendMode {
 #[derive(Clone)]
 pub(crate) struct CommandQueue {
     /// The group's name in logs and metrics.
-    pub(crate) name: Arc<str>,
+    pub(crate) name: Name,
     pub(crate) status: watch::Sender<GroupStatus>,
     pub(crate) tasks: Tasks,
     pub(crate) command_timeout: Duration,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_consensus::{Config, Index, Position, ReplicatedState, Term};
 use tracing::Instrument;
 
@@ -87,7 +88,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Returns the group's name in logs and metrics.
-    pub(crate) fn name(&self) -> &Arc<str> {
+    pub(crate) fn name(&self) -> &Name {
         &self.membership.name
     }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
 use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
@@ -45,7 +46,7 @@ use crate::watch;
 pub(in crate::groups) struct JoinOptions {
     pub(in crate::groups) groups: Groups,
     /// The group's name in logs and metrics.
-    pub(in crate::groups) name: Option<Arc<str>>,
+    pub(in crate::groups) name: Option<Name>,
     pub(in crate::groups) key: GroupKey,
     /// See [`GroupBuilder::in_family`](crate::groups::GroupBuilder::in_family).
     pub(super) family: Option<GroupKey>,
@@ -120,7 +121,7 @@ impl JoinOptions {
     /// Returns the settings of a member with these options, which must have been validated.
     pub(super) fn settings(
         &self,
-        name: Arc<str>,
+        name: Name,
         access: &WriteAccess,
         replica: &LocalReplica,
     ) -> MemberSettings {
@@ -171,7 +172,8 @@ impl JoinOptions {
         let machine = machine.inspect_err(|error| {
             // No caller receives a host's error, and another attempt would fail in the same way.
             if self.joiner == Joiner::Host && error.kind() == ErrorKind::Incompatible {
-                let stopped = GroupStatus::new().after_stop(Stopped::Failed(error.to_string()));
+                let stopped =
+                    GroupStatus::new().after_stop(Stopped::Failed(error.to_string().into()));
                 registration.status.send_replace(stopped);
             }
         })?;
@@ -352,7 +354,7 @@ impl JoinOptions {
         let node = &self.groups.0;
         let group = registration.group;
         let settings = GroupSettings {
-            name: registration.name.clone(),
+            name: registration.name.clone().into(),
             prover: Prover::new(&self.key, access, node.secret_key.clone()),
             storage: self.config.storage,
             join_only: self.join_only,
@@ -528,7 +530,7 @@ impl JoinOptions {
         });
     }
 
-    fn name_of(&self, group: GroupId) -> Arc<str> {
+    fn name_of(&self, group: GroupId) -> Name {
         self.name.clone().unwrap_or_else(|| group.short().into())
     }
 
@@ -573,7 +575,7 @@ impl JoinOptions {
 /// The state of a group that the node's registry shares with the worker and the handles.
 struct Registration {
     group: GroupId,
-    name: Arc<str>,
+    name: Name,
     /// The ticket gate, if the group requires tickets.
     gate: Option<Gate>,
     events: mpsc::UnboundedSender<Event>,

@@ -121,7 +121,7 @@ pub(super) fn error(group: &CommandQueue, outcome: Outcome) -> CommandError<()> 
             Rejection::Busy { .. } => CommandError::Busy(()),
             Rejection::Invalid(reason) => CommandError::Unencodable {
                 command: (),
-                error: smalti_base::value::EncodeError::custom(reason),
+                error: smalti_base::value::EncodeError::custom(&*reason),
             },
             Rejection::DiskFull => CommandError::DiskFull(()),
             Rejection::NotEnoughVoters => CommandError::NotEnoughVoters(()),

@@ -11,6 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::{Generation, Input, Position, Zone, bonds};
@@ -104,7 +105,7 @@ pub(in crate::groups) struct GroupsShared {
 /// member is retained, so that operators can see the failure.
 pub(in crate::groups) struct JoinedGroup {
     /// The group's name in logs and metrics.
-    pub(in crate::groups) name: Arc<str>,
+    pub(in crate::groups) name: Name,
     pub(in crate::groups) keyring: Keyring,
     /// The worker's queue. Sending fails only if the worker has ended.
     pub(in crate::groups) events: mpsc::UnboundedSender<Event>,
@@ -309,7 +310,7 @@ impl Groups {
     }
 
     /// Returns the id and the name of each group that this node has joined.
-    pub(crate) fn names(&self) -> Vec<(GroupId, Arc<str>)> {
+    pub(crate) fn names(&self) -> Vec<(GroupId, Name)> {
         let members = self.members();
         members
             .iter()
@@ -530,14 +531,14 @@ impl Groups {
     }
 
     /// Returns the group's name for logs, or its short id if this node is not a member.
-    pub(crate) fn name_of(&self, group: GroupId) -> Arc<str> {
+    pub(crate) fn name_of(&self, group: GroupId) -> Name {
         let name = self.members().get(&group).map(|it| it.name.clone());
         name.unwrap_or_else(|| group.short().into())
     }
 
     /// Sends an event to a group's worker, and returns the group's name. Returns `None` if the node
     /// is not a member.
-    pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Arc<str>> {
+    pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Name> {
         let members = self.members();
         let joined = members.get(&group)?;
         joined.events.send(event).ok()?;

@@ -4,13 +4,14 @@
 //! of the application that lacks the group would cost the group its quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
@@ -172,9 +173,9 @@ impl StoredGroups {
 impl Groups {
     /// Logs a warning if the store holds another group with the name and the signature of `group`.
     /// The secrets are part of a group's id, so a wrong secret opens a different, empty collection.
-    pub(super) fn warn_of_other_secrets(&self, group: GroupId, name: &str, signature: UniqueId) {
+    pub(super) fn warn_of_other_secrets(&self, group: GroupId, name: &Name, signature: UniqueId) {
         let stored = &self.0.stored;
-        let namesakes = stored.by_name.get(&(name.to_owned(), signature));
+        let namesakes = stored.by_name.get(&(String::from(&**name), signature));
         let descriptors = stored.descriptors.lock().ignore_poison();
         let is_other = |other: &&GroupId| **other != group && descriptors.contains_key(other);
         if let Some(other) = namesakes.into_iter().flatten().find(is_other) {
@@ -253,7 +254,7 @@ impl Groups {
 
     /// Returns the stored groups that have no member because they cannot run passively, each with
     /// its name and the reason.
-    pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, (Arc<str>, &'static str)> {
+    pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, (Name, &'static str)> {
         let describe = |(group, encoded): (GroupId, Bytes)| {
             let descriptor = wire::decode::<GroupDescriptor>(&encoded).ok()?;
             let reason = descriptor.dormancy().filter(|_| !descriptor.is_deleted)?;

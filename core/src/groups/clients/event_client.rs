@@ -1,8 +1,7 @@
 //! Reads a group's events from its members, and fails over between them.
 
-use std::sync::Arc;
-
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::clients::{FollowEnd, KeyFilter, SelectionInput, Service};
 use smalti_consensus::events::{
@@ -32,7 +31,7 @@ pub(crate) struct EventClient {
 impl EventClient {
     pub(crate) fn new(
         groups: Groups,
-        name: Arc<str>,
+        name: Name,
         credentials: GroupCredentials,
         start: EventStart,
         filter: Option<KeyFilter>,

@@ -325,7 +325,7 @@ impl GatewayStream {
             ClientMessage::Submit(batch) => match self.find_refused(batch) {
                 Some((_, CommandRefusal::Lossy)) => return Some(GatewayRefusal::Lossy),
                 Some((sequence, CommandRefusal::Invalid(reason))) => {
-                    let invalid = GatewayMessage::Invalid(batch.session, sequence, reason);
+                    let invalid = GatewayMessage::Invalid(batch.session, sequence, reason.into());
                     self.machine
                         .push_report(self.member.tasks.runtime().now(), invalid);
                     return None;
@@ -411,7 +411,7 @@ impl Drop for GatewayStream {
 fn end_of(id: u64, result: ServiceResult) -> GatewayMessage {
     match result {
         Ok(version) => GatewayMessage::Answered(id, Ok(version)),
-        Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason)),
+        Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason.into())),
         // The client repeats its reads at another member.
         Err(ServiceError::Unavailable) => GatewayMessage::Refused(GatewayRefusal::Unavailable),
     }

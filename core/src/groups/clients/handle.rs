@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{GroupId, PeerId, UniqueId};
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::value;
 use smalti_consensus::VersionLimit;
@@ -84,7 +85,7 @@ impl AsRef<CommandQueue> for ClientShared {
 /// The group of a new client, and the options of that client.
 struct ClientOptions {
     groups: Groups,
-    name: Arc<str>,
+    name: Name,
     credentials: GroupCredentials,
     timeout: Duration,
     allows_stale: bool,

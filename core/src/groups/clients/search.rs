@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
 use serde::de::DeserializeOwned;
 use smalti_base::Machine;
 use smalti_base::id::PeerId;
+use smalti_base::text::Name;
 use smalti_base::time::Instant;
 use smalti_consensus::clients::{
     ClientMessage, FollowEnd, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,
@@ -58,7 +58,7 @@ struct GatewayLink {
 /// The driver of a [`MemberSelection`].
 pub(super) struct MemberSearch {
     /// The name of the group, for logs.
-    name: Arc<str>,
+    name: Name,
     pub(super) target: ClientTarget,
     /// The service that the next requests of a search name.
     pub(super) service: Service,
@@ -74,7 +74,7 @@ pub(super) struct MemberSearch {
 impl MemberSearch {
     pub(super) fn new(
         groups: Groups,
-        name: Arc<str>,
+        name: Name,
         credentials: GroupCredentials,
         service: Service,
     ) -> Self {

@@ -367,7 +367,7 @@ impl ClientWorker {
                     let connections = &self.search.target.groups.0.connections;
                     QueryError::Unreachable(self.state.borrow().explain(connections))
                 }
-                ReadFailure::Invalid(reason) => QueryError::Invalid(reason),
+                ReadFailure::Invalid(reason) => QueryError::Invalid(reason.to_string()),
             });
             // The caller may have dropped its future.
             let _ = self.reads.remove(&id).map(|reply| reply.send(answer));

@@ -1,7 +1,6 @@
 //! The encoding of commands and of their replies, for every kind of replicated state.
 
 use bytes::BytesMut;
-use smalti_base::text;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_consensus::OutputsBuilder;
 
@@ -60,7 +59,7 @@ pub(super) fn output_of(reply: &[u8]) -> Result<&[u8], CommandError<()>> {
         [APPLIED, output @ ..] => Ok(output),
         [REFUSED] => Err(CommandError::Refused(())),
         [UNENCODABLE, reason @ ..] => {
-            let reason = text::escape(&String::from_utf8_lossy(reason));
+            let reason = String::from_utf8_lossy(reason).as_ref().into();
             Err(CommandError::UnencodableOutput(reason))
         }
         _ => Err(CommandError::Unknown),

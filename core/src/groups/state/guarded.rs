@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
+use smalti_base::text::DisplayText;
 use smalti_base::value;
 use smalti_consensus::{
     ApplyContext, CHUNK_LEN, ChunkReader, ChunkStream, FrozenState, Index, OutputsBuilder,
@@ -127,7 +128,7 @@ fn guard<R>(failed: &FailureCell, run: impl FnOnce() -> R) -> Option<R> {
 /// Like [`guard`], but converts the panic message with `error`.
 fn guard_with<R>(
     failed: &FailureCell,
-    error: impl FnOnce(String) -> Stopped,
+    error: impl FnOnce(DisplayText) -> Stopped,
     run: impl FnOnce() -> R,
 ) -> Option<R> {
     if failed.get().is_some() {
@@ -137,7 +138,7 @@ fn guard_with<R>(
         Ok(result) => Some(result),
         Err(payload) => {
             // This cannot fail, because no application code runs after the first panic.
-            let _ = failed.set(error(panic_message(&*payload)));
+            let _ = failed.set(error(panic_message(&*payload).into()));
             None
         }
     }
@@ -246,7 +247,7 @@ impl ReplicatedState for GuardedState {
         }) {
             // Stop this member. Members with another build may have restored the backup, so this
             // member's state could diverge from theirs.
-            let _ = self.failed.set(poisoned(error.0));
+            let _ = self.failed.set(poisoned(error.0.into()));
         }
         self.check_refusal();
         Ok(())

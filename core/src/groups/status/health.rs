@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_base::text;
+use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
+use smalti_base::wire::bounded_list;
 use smalti_consensus::Conflict;
+use smalti_consensus::MEMBERS_MAX;
 use smalti_consensus::creation::Waiting;
 
 use super::GroupStatus;
@@ -32,8 +34,9 @@ use crate::groups::Stopped;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Unavailable {
-    /// The group has stopped on this node. The string is the [cause](crate::groups::Stopped).
-    Stopped(#[serde(deserialize_with = "text::deserialize")] Box<str>),
+    /// The group has stopped on this node. The text is the [cause](crate::groups::Stopped), without
+    /// panic messages and decoding errors, which can quote data. The node logs those.
+    Stopped(DisplayText),
     /// The group is durable, and an operation on the node's disk has been pending for this long.
     /// Reported after 5 s.
     DiskStalled(Duration),
@@ -41,7 +44,9 @@ pub enum Unavailable {
     Forming(Option<Waiting>),
     /// The node cannot reach a majority of the voters. These voters are unreachable. The list is
     /// empty if the missing voters have left or lost their data.
-    QuorumLost(Arc<[PeerId]>),
+    QuorumLost(
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")] Arc<[PeerId]>,
+    ),
     /// The node's generation has lost this conflict, and is sealed until an operator resolves it.
     Conflict(Conflict),
     /// The node knows no leader, usually because an election is in progress.
@@ -91,7 +96,7 @@ impl Unavailable {
     /// cause is returned: a stalled disk, for example, also prevents a node from catching up.
     pub(in crate::groups) fn of(status: &GroupStatus, disk: Option<Self>) -> Option<Self> {
         if let Some(cause) = &status.stopped {
-            return Some(Self::Stopped(cause.to_string().into()));
+            return Some(Self::Stopped(cause.public_description()));
         }
         if disk.is_some() {
             return disk;

@@ -1,9 +1,8 @@
 //! The metrics of one group, and of the disk that the groups share.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
+use smalti_base::text::Name;
 
 use crate::groups::status::GroupStatus;
 use crate::groups::status::health::Unavailable;
@@ -17,7 +16,7 @@ pub struct GroupMetrics {
     /// The id of the group.
     pub group: GroupId,
     /// The name of the group, or the short form of its id if it has no name.
-    pub name: Arc<str>,
+    pub name: Name,
     /// The node's status in the group.
     pub status: GroupStatus,
     /// Why the group cannot serve on this node, or `None` if it can.

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
+use smalti_base::text::Name;
 use smalti_consensus::{Difference, Generation, LeadershipPreference, Retention, Storage};
 
 pub(crate) use self::settings::ContentType;
@@ -112,7 +113,7 @@ pub(super) enum Refusal {
     #[error("this node is a member already; clone its handle, or use another key")]
     Occupied,
     #[error("this node uses '{name}' with {mismatch}")]
-    Conflict { name: Arc<str>, mismatch: Mismatch },
+    Conflict { name: Name, mismatch: Mismatch },
     #[error("this node hosts the prefix '{prefix}' with {mismatch}")]
     Hosted { prefix: String, mismatch: Mismatch },
     #[error("this node already hosts the overlapping prefix '{0}' for this kind and these secrets")]

@@ -2,9 +2,9 @@
 
 use std::any::{TypeId, type_name};
 use std::fmt;
-use std::sync::Arc;
 
 use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::text::Name;
 use smalti_consensus::{Config, LeadershipPreference, Retention};
 
 use crate::tickets::Validators;
@@ -22,7 +22,7 @@ impl ContentType {
 /// The identity of a member, and the settings that cannot change while it runs.
 #[derive(Clone)]
 pub(in crate::groups) struct MemberSettings {
-    pub(in crate::groups) name: Arc<str>,
+    pub(in crate::groups) name: Name,
     /// Identifies the kind and the secrets of a collection or a log that hosts can find.
     pub(in crate::groups) family: Option<GroupId>,
     /// `None` for an application's state machine. Two of them are never equal, because each one has

@@ -1,9 +1,8 @@
 //! Lists a group in the node's catalog entry.
 
-use std::sync::Arc;
-
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::GroupId;
+use smalti_base::text::Name;
 use smalti_consensus::Generation;
 use smalti_discovery::{GroupInfo, LocalChange};
 
@@ -13,7 +12,7 @@ use crate::discovery::Discovery;
 pub(in crate::groups) struct Announcement {
     discovery: Discovery,
     group: GroupId,
-    name: Arc<str>,
+    name: Name,
     info: GroupInfo,
 }
 
@@ -22,7 +21,7 @@ impl Announcement {
     pub(in crate::groups) fn new(
         discovery: Discovery,
         group: GroupId,
-        name: Arc<str>,
+        name: Name,
         is_leaf: bool,
     ) -> Result<Self, Error> {
         let info = GroupInfo {

@@ -270,7 +270,7 @@ impl GroupWorker {
                 .machine
                 .handle(now, Input::JobFinished(id, result)),
             None => {
-                let reason = Stopped::Panicked("a background job did not finish".to_owned());
+                let reason = Stopped::Panicked("a background job did not finish".into());
                 self.stopped.get_or_insert(reason);
             }
         }

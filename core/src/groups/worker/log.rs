@@ -1,9 +1,9 @@
 //! Logs the state changes of a group for operators. `docs/src/monitoring.md` has an example.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use smalti_base::id::PeerId;
+use smalti_base::text::Name;
 use smalti_base::time::Instant;
 use smalti_consensus::{Event, LeadershipPreference, Status, Term, TransferError};
 
@@ -14,7 +14,7 @@ use crate::task::{Tasks, warn_limited};
 
 /// The state of a group as it was last logged.
 pub(in crate::groups) struct GroupLog {
-    group: Arc<str>,
+    group: Name,
     preference: LeadershipPreference,
     /// The voters that were logged as unreachable.
     unreachable: BTreeSet<PeerId>,
@@ -44,7 +44,7 @@ fn leadership(status: &GroupStatus) -> Option<(PeerId, Term)> {
 }
 
 impl GroupLog {
-    pub(in crate::groups) fn new(group: Arc<str>, status: &Status<'_>) -> Self {
+    pub(in crate::groups) fn new(group: Name, status: &Status<'_>) -> Self {
         Self {
             group,
             preference: status.preference,

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use bytes::BytesMut;
 use smalti_base::id::{GroupId, Incarnation, PeerId, UniqueId};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
@@ -71,7 +72,7 @@ const LAG: Duration = Duration::from_millis(750);
 /// The resources of a worker.
 pub(super) struct GroupWorkerParts {
     pub(super) group: GroupId,
-    pub(super) name: Arc<str>,
+    pub(super) name: Name,
     pub(super) tasks: Tasks,
     pub(super) machine: GroupMachine,
     pub(super) version_limit: Arc<Mutex<VersionLimit>>,

@@ -118,7 +118,7 @@ impl Drop for GroupWorker {
         // The store's task may have been cancelled too, so submitted writes may never complete.
         self.written = WriteId::default();
         self.end(if crate::task::is_task_panicking() {
-            Stopped::Panicked("the group's worker panicked".to_owned())
+            Stopped::Panicked("the group's worker panicked".into())
         } else {
             Stopped::ShutDown
         });

@@ -1,6 +1,7 @@
 //! Tracks and logs why a node can neither join nor create a group.
 
 use smalti_base::id::PeerId;
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Difference;
 use smalti_consensus::creation::Waiting;
@@ -25,7 +26,7 @@ impl WaitTracker {
     pub(in crate::groups) fn update(
         &mut self,
         now: Instant,
-        group: &str,
+        group: &Name,
         differs: Option<(PeerId, Difference)>,
     ) -> Option<Waiting> {
         let differs = differs.map(|(peer, difference)| Waiting::Incompatible(peer, difference));
@@ -84,7 +85,7 @@ mod tests {
         ] {
             let now = Instant::ZERO + Duration::from_secs(seconds);
             tracker.reported = Some(reason);
-            tracker.update(now, "orders", None);
+            tracker.update(now, &"orders".into(), None);
             assert_eq!(
                 matches!(tracker.logged, Some((_, true))),
                 warns,

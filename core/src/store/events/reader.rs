@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::sync::IgnorePoison;
+use smalti_base::text::Name;
 use smalti_consensus::events::{
     EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
 };
@@ -164,7 +165,7 @@ impl StoreView {
 pub(crate) struct EventStore {
     pub(crate) tasks: Tasks,
     /// The group's name in logs.
-    pub(super) name: Arc<str>,
+    pub(super) name: Name,
     /// The directory, which readers must not keep open after the group has stopped.
     pub(super) disk: Weak<dyn Disk>,
     pub(crate) view: watch::Sender<StoreView>,

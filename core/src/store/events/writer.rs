@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 
 use smalti_base::id::GroupId;
+use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
 use smalti_consensus::{JobResult, StorageError};
@@ -42,7 +43,7 @@ impl EventStore {
     pub(crate) fn new(
         tasks: &Tasks,
         group: GroupId,
-        name: Arc<str>,
+        name: Name,
         disk: Option<Arc<dyn Disk>>,
         budget: &EventBudget,
         report_damage: DamageReporter,

@@ -1,4 +1,4 @@
-//! `smalti log read` and `smalti log dead-letters`.
+//! The commands of `smalti log` that print data.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,10 +15,10 @@ use smalti_base::value::to_json;
 use smalti_core::internal::raw::{self, RawClient};
 
 use super::{Line, connect, failed, finish};
-use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, consumer_group};
 use crate::observer::{Observer, observe_members};
+use crate::{Failure, print};
 
 /// The options of all commands that read from a log.
 #[derive(Debug, Args)]
@@ -97,8 +97,8 @@ pub(crate) async fn dead_letters(
         let log = open(observer, name, &gateway)?;
         let mut stats = log.stats().await.map_err(failed)?;
         if let Some(wanted) = &wanted {
-            consumer_group(name, &stats, wanted).map_err(Failure::Impossible)?;
-            stats.consumer_groups.retain(|(name, _)| name == wanted);
+            consumer_group(&name.as_str().into(), &stats, wanted).map_err(Failure::Impossible)?;
+            stats.consumer_groups.retain(|(name, _)| **name == **wanted);
         }
         for (group, _) in stats.consumer_groups {
             for letter in log.list_dead_letters(&group).await.map_err(failed)? {
@@ -118,7 +118,7 @@ pub(crate) async fn dead_letters(
                         )),
                     )
                     .with("attempts", Some(letter.attempts))
-                    .with("reason", Some(Value::from(letter.reason)))
+                    .with("reason", Some(Value::from(&*letter.reason)))
                     .with("value", value)
                     .print()?;
             }
@@ -126,6 +126,25 @@ pub(crate) async fn dead_letters(
         Ok(true)
     });
     finish(listed.await, false)
+}
+
+/// Prints the key for which the most messages wait in a consumer group, if any message waits.
+pub(crate) async fn blocking_key(
+    arguments: LogArguments,
+    consumer_group: String,
+) -> Result<bool, Failure> {
+    let credentials = Credentials::new(arguments.credentials, None)?;
+    let key = credentials.key();
+    let name = &arguments.name;
+    let printed = observe_members(arguments.observer, key, name, async |observer| {
+        let gateway = connect(observer, name, &credentials, Consistency::Strong).await?;
+        let log = open(observer, name, &gateway)?;
+        if let Some(key) = log.blocking_key(&consumer_group).await.map_err(failed)? {
+            print(&format!("{key}\n"))?;
+        }
+        Ok(true)
+    });
+    finish(printed.await, false)
 }
 
 /// Prints the messages of a log.

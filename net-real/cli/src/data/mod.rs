@@ -12,6 +12,7 @@ use std::io::ErrorKind;
 use clap::Args;
 use smalti::Consistency;
 use smalti::groups::Gateway;
+use smalti_base::text::escape_json;
 use smalti_core::internal::raw::{self, RawClient};
 
 pub(crate) use self::collection::{get, watch};
@@ -131,7 +132,7 @@ impl Line {
     }
 
     fn print(self) -> Result<(), Failure> {
-        print(&format!("{{{}}}\n", self.0.join(",")))
+        print(&escape_json(&format!("{{{}}}\n", self.0.join(","))))
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use smalti::Consistency;
 use smalti::ErrorKind;
 use smalti::groups::Gateway;
+use smalti_base::text::Name;
 use smalti_core::internal::raw;
 
 use crate::Failure;
@@ -31,7 +32,7 @@ pub(crate) async fn connect(
     // reported name is therefore tried, and the proofs decide.
     let claims = claims.iter().filter(|it| groups.contains(&it.group));
     let candidates = std::collections::BTreeSet::from_iter(claims.map(|it| (it.group, &it.name)));
-    let connect = |(group, name): (_, &String)| {
+    let connect = |(group, name): (_, &Name)| {
         let network = observer.network();
         let credentials = credentials.of(group, name);
         Box::pin(raw::connect(

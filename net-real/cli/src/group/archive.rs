@@ -4,6 +4,7 @@
 use std::io;
 
 use serde::{Deserialize, Serialize};
+use smalti::primitives::{DisplayText, Name};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The maximum length of a line in bytes.
@@ -13,9 +14,9 @@ const LINE_LEN_MAX: u64 = 16 << 20;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Marker {
     /// The names of the groups whose backups follow, unless the end lists them as missing.
-    Groups(Vec<String>),
+    Groups(Vec<Name>),
     /// The end of the file, with a description of each group that it lacks.
-    End { missing: Vec<String> },
+    End { missing: Vec<DisplayText> },
 }
 
 impl Marker {
@@ -56,7 +57,7 @@ impl ArchiveReader {
             self.awaits_end = matches!(marker, Marker::Groups(_));
             if let Marker::End { missing } = marker {
                 for group in missing {
-                    eprintln!("warning: the backup lacks {}", group.escape_debug());
+                    eprintln!("warning: the backup lacks {group}");
                 }
             }
         }

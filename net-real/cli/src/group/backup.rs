@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use smalti::PeerId;
 use smalti::admin::BackupInfo;
+use smalti_base::text::Name;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::archive::Marker;
@@ -64,7 +65,7 @@ pub(super) fn messages_of(info: &BackupInfo) -> String {
 /// A group to back up, and its leader.
 struct Source {
     target: Target,
-    name: String,
+    name: Name,
     peer: PeerId,
 }
 
@@ -191,7 +192,7 @@ async fn all_sources(
     for (group, name) in groups {
         let id = group.to_string();
         let is_id = |it: &str| it.len() >= SHORT_ID_LEN && id.starts_with(it);
-        if except.iter().any(|it| *it == name || is_id(it)) {
+        if except.iter().any(|it| name == **it || is_id(it)) {
             continue;
         }
         let source = match Target::among(observer, &claims, &id, options.credentials).await {
@@ -270,7 +271,7 @@ async fn write_all(
         }
     }
     if is_archive {
-        let missing = missing.clone();
+        let missing = missing.iter().map(|it| it.as_str().into()).collect();
         (Marker::End { missing }.write(out).await).map_err(unwritable)?;
     }
     Ok(total)

@@ -7,15 +7,12 @@ use clap::Args;
 use smalti::PeerId;
 use smalti::admin::{ConsumerGroupChange, Operation};
 use smalti::logs::{ConsumerStatus, LogStats, Retention};
-use smalti_base::text;
+use smalti_base::text::Name;
 
 use super::plan::leader;
 use crate::inspect::table::human_duration;
 use crate::observer::Group;
 use crate::ticket::parse_time;
-
-/// The length to which nodes truncate the names in their reports.
-const REPORTED_NAME_LEN: usize = 100;
 
 /// A limit, or `None` for no limit.
 #[derive(Clone, Copy, Debug)]
@@ -210,13 +207,13 @@ pub(super) fn plan_consumer_group(
     ))
 }
 
-/// Returns the printable name and the status of the consumer group `wanted` of the log `name`.
+/// Returns the name and the status of the consumer group `wanted` of the log `name`.
 pub(crate) fn consumer_group(
-    name: &str,
+    name: &Name,
     log: &LogStats,
     wanted: &str,
-) -> Result<(String, ConsumerStatus), String> {
-    let shown = text::escape_within(wanted, REPORTED_NAME_LEN);
+) -> Result<(Name, ConsumerStatus), String> {
+    let shown = Name::from(wanted);
     let found = log.consumer_groups.iter().find(|(it, _)| *it == shown);
     found.cloned().ok_or_else(|| {
         format!("log {name} has no consumer group '{shown}'; `smalti inspect` lists them")

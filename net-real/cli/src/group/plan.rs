@@ -423,7 +423,7 @@ mod tests {
         };
         let group = |(at, name): (u8, &&str)| Group {
             id: GroupId::from_bytes([at + 16; 32]),
-            name: (*name).to_owned(),
+            name: (*name).into(),
             leader: has_quorum.then(|| peer(2)),
             term: 4,
             committed: 9,
@@ -443,7 +443,7 @@ mod tests {
         };
         Report {
             network: "id".to_owned(),
-            name: "market".to_owned(),
+            name: "market".into(),
             settled: true,
             problems: Vec::new(),
             peers: vec![of(1), of(2), of(3)],

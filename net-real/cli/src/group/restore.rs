@@ -4,7 +4,7 @@ use std::io::SeekFrom;
 use std::time::Duration;
 
 use smalti::admin::{Backup, BackupInfo};
-use smalti::primitives::WallTime;
+use smalti::primitives::{Name, WallTime};
 use smalti::{GroupId, PeerId};
 use smalti_core::internal::BackupError;
 use tokio::fs::File;
@@ -32,7 +32,7 @@ const BUFFER_LEN: usize = 1 << 20;
 /// A group to restore.
 struct Destination {
     target: Target,
-    name: String,
+    name: Name,
     step: Step,
 }
 
@@ -354,7 +354,7 @@ async fn send(
 }
 
 /// Describes the effect of a restore for the operator.
-fn effect(name: &str, info: &BackupInfo, now: WallTime) -> String {
+fn effect(name: &Name, info: &BackupInfo, now: WallTime) -> String {
     let of = info.name();
     let age = human_duration(now.since(info.created_at()));
     let messages = messages_of(info);

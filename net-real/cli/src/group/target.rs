@@ -68,7 +68,7 @@ impl Target {
         let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
         let verifying = claims.map(|claim| async move {
-            let name = if is_by_id { &claim.name } else { wanted };
+            let name = if is_by_id { &*claim.name } else { wanted };
             let of_group = credentials.of(claim.group, name);
             let result = smalti::select! {
                 result = observer.network().admin().verify_member(claim.peer, &of_group) => Some(result),
@@ -153,7 +153,7 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
         }
         return Ok((by_name, false));
     }
-    let names: BTreeSet<&str> = claims.iter().map(|it| it.name.as_str()).collect();
+    let names: BTreeSet<String> = claims.iter().map(|it| it.name.to_string()).collect();
     let names = Vec::from_iter(names).join(", ");
     Err(if claims.is_empty() {
         format!("there is no group '{wanted}': no reachable peer has opened a group. {HINT}")
@@ -185,7 +185,7 @@ mod tests {
         let claims = claims.map(|(byte, name)| Claim {
             peer: PeerId::from_bytes([1; 32]),
             group: id(byte),
-            name: name.to_owned(),
+            name: name.into(),
         });
         let selected = |wanted| select(&claims, wanted);
         assert_eq!(selected("prices"), Ok(([id(0x11)].into(), false)));
@@ -203,7 +203,7 @@ mod tests {
             let impostor = Claim {
                 peer: PeerId::from_bytes([1; 32]),
                 group: GroupId::from_bytes([2; 32]),
-                name: wanted.clone(),
+                name: wanted.as_str().into(),
             };
             let error = format!("there is no group '{wanted}': no reachable peer reports this id");
             assert_eq!(select(&[impostor], &wanted), Err(error));

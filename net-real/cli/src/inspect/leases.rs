@@ -46,7 +46,7 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
         };
         match result {
             Ok(is_complete) => leases.complete = is_complete,
-            Err(error) => tracing::info!(group = group.name, %error, "failed to read leases"),
+            Err(error) => tracing::info!(group = %group.name, %error, "failed to read leases"),
         }
         group.leases = Some(leases);
     }))

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use smalti::PeerId;
-use smalti::primitives::Duration;
+use smalti::primitives::{Duration, Name};
 
 use crate::observer::{Function, Group, Member, Peer, Report, Stream};
 
@@ -12,7 +12,7 @@ const SHORT_ID: usize = 10;
 
 impl Report {
     /// Formats the report as tables, followed by its problems.
-    pub(super) fn to_table(&self) -> String {
+    pub(crate) fn to_table(&self) -> String {
         let mut text = self.peers_table();
         let streams = self.streams.iter().map(stream_row).collect();
         append(&mut text, STREAM_COLUMNS, streams);
@@ -160,7 +160,7 @@ fn log_rows(group: &Group) -> Vec<[String; 8]> {
     let rows = log.consumer_groups.iter();
     rows.map(|(name, it)| {
         row([
-            name.clone(),
+            name.to_string(),
             it.lag.to_string(),
             it.dead_letters.to_string(),
         ])
@@ -272,18 +272,18 @@ fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     text
 }
 
-/// Returns a name unchanged, or the first digits of a full id.
-fn shortened(name: &str) -> String {
+/// Returns a name for display, or the first digits of a full id.
+fn shortened(name: &Name) -> String {
     let is_id = name.parse::<PeerId>().is_ok();
     if is_id {
         name[..SHORT_ID].to_owned()
     } else {
-        name.to_owned()
+        name.to_string()
     }
 }
 
-fn list(names: &[String]) -> String {
-    let names: Vec<String> = names.iter().map(|name| shortened(name)).collect();
+fn list(names: &[Name]) -> String {
+    let names: Vec<String> = names.iter().map(shortened).collect();
     if names.is_empty() {
         "-".to_owned()
     } else {
@@ -327,7 +327,7 @@ mod tests {
             id: peer(byte),
             name: None,
             addresses: vec!["192.0.2.1:4433".parse().unwrap(); usize::from(byte)],
-            tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
+            tags: tags.iter().map(|tag| (*tag).into()).collect(),
             streams: Vec::new(),
             rtt_us,
             relayed: byte == 3,
@@ -338,7 +338,7 @@ mod tests {
         let unknown = Tag::from_bytes([7; 32]).to_string();
         Report {
             network: "id".to_owned(),
-            name: "market".to_owned(),
+            name: "market".into(),
             settled: true,
             problems: Vec::new(),
             peers: vec![of(1, &[], None), of(2, &["matcher", &unknown], Some(1_050))],
@@ -366,7 +366,7 @@ no problems
         let mut report = report();
         report.streams.push(Stream {
             id: StreamId::from("orders"),
-            name: "orders".to_owned(),
+            name: "orders".into(),
             producers: vec![peer(1)],
             consumers: vec![peer(2)],
             messages_per_s: 1_200.4,
@@ -377,7 +377,7 @@ no problems
         });
         report.functions.push(Function {
             id: FunctionId::from("shop.price"),
-            name: "shop.price".to_owned(),
+            name: "shop.price".into(),
             handlers: vec![peer(1), peer(2)],
             callers: vec![peer(3)],
             calls_per_s: 99.6,
@@ -396,7 +396,7 @@ no problems
         };
         report.groups.push(Group {
             id: GroupId::from("prices"),
-            name: "prices".to_owned(),
+            name: "prices".into(),
             leader: Some(peer(2)),
             term: 4,
             committed: 1_207,

@@ -4,6 +4,8 @@
 mod problems;
 mod report;
 mod signals;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, 
 use smalti::primitives::{Duration, Instant, WallTime};
 use smalti::{GroupId, Network, PeerId, Random, SecretKey, backend::QuicRuntime};
 use smalti_base::id::record_node_name;
+use smalti_base::text::Name;
 use smalti_base::wire::Alpn;
 use smalti_core::internal::{CLI_TAG, LinkError, lasting_peers};
 use smalti_core::runtime::{DialError, EndpointConfig, TimeSource, Transport, Tuning};
@@ -65,7 +68,7 @@ pub(crate) struct Observer {
 pub(crate) struct Claim {
     pub(crate) peer: PeerId,
     pub(crate) group: GroupId,
-    pub(crate) name: String,
+    pub(crate) name: Name,
 }
 
 /// The results of one round of inspection requests.
@@ -82,7 +85,7 @@ impl InspectionRound {
             answer.groups.iter().map(|it| Claim {
                 peer: *peer,
                 group: it.group,
-                name: it.name.to_string(),
+                name: it.name.clone(),
             })
         });
         claims.collect()
@@ -218,7 +221,7 @@ impl Observer {
     /// Returns the durable groups according to the latest inspection, each with its name. Returns
     /// `None` unless half of the bootstrap peers have responded, one of which has each
     /// registration.
-    pub(crate) fn registered(&self) -> Option<BTreeMap<GroupId, String>> {
+    pub(crate) fn registered(&self) -> Option<BTreeMap<GroupId, Name>> {
         let answers = self.latest.answers.values();
         let registrars: Vec<_> = answers.filter(|it| it.bootstrap_peers.is_some()).collect();
         let listed = registrars
@@ -234,7 +237,7 @@ impl Observer {
         };
         let groups = registrars.iter().flat_map(|it| &it.registered);
         let groups = groups.filter(|(id, _)| 2 * count(*id) >= registrars.len());
-        let groups = groups.map(|(id, name)| (*id, name.to_string()));
+        let groups = groups.map(|(id, name)| (*id, name.clone()));
         (2 * registrars.len() >= listed as usize).then(|| groups.collect())
     }
 

@@ -50,7 +50,7 @@ impl Report {
                 }
                 if let Some(cause) = group.member_problem(member) {
                     let (groups, peers) = causes.entry(cause).or_default();
-                    groups.insert(group.name.clone());
+                    groups.insert(group.name.to_string());
                     peers.insert(member.peer.short());
                 }
             }
@@ -77,7 +77,7 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
             None => "a voter is missing in",
         };
         let groups = effects.entry(effect).or_default();
-        groups.insert(group.name.clone());
+        groups.insert(group.name.to_string());
     }
     for (effect, groups) in effects.into_iter().rev() {
         parts.push(format!("{effect} {}", counted("group", groups)));
@@ -171,11 +171,12 @@ impl Group {
                 it.dead_letters
             )
         });
-        let blocking_key = self.log.iter().flat_map(|log| &log.blocking_key);
-        dead_letters.chain(blocking_key.map(move |(key, of)| {
+        let blocking = self.log.iter().flat_map(|log| &log.blocking_consumer_group);
+        dead_letters.chain(blocking.map(move |of| {
             format!(
-                "log {name}: too many messages wait for the key '{key}' in consumer group {of}, \
-                 which delays other keys; process them, or run `smalti log discard`"
+                "log {name}: too many messages wait for a key in consumer group {of}, which delays \
+                 other keys; find the key with `smalti log blocking-key {name} {of}`, and process \
+                 its messages or run `smalti log discard`"
             )
         }))
     }
@@ -221,7 +222,7 @@ mod tests {
         };
         let group = |name: &str| Group {
             id: GroupId::from(name),
-            name: name.to_owned(),
+            name: name.into(),
             leader: None,
             term: 1,
             committed: 1,
@@ -245,7 +246,7 @@ mod tests {
         };
         Report {
             network: String::new(),
-            name: String::new(),
+            name: "market".into(),
             settled: true,
             problems: Vec::new(),
             peers: (1..=3).map(peer).collect(),

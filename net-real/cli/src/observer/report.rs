@@ -11,7 +11,7 @@ use smalti::groups::{Conflict, Role, Unavailable, Waiting};
 use smalti::logs::{LogStats, Retention};
 use smalti::primitives::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
-use smalti_base::text;
+use smalti_base::text::{Name, escape_json};
 use smalti_core::internal::raw::{self, CollectionKind};
 use smalti_core::internal::{PeerPath, lasting_peers, path_to};
 
@@ -29,7 +29,7 @@ pub(crate) struct Report {
     /// The network's id.
     pub(crate) network: String,
     /// The network's name, or a prefix of its id.
-    pub(crate) name: String,
+    pub(crate) name: Name,
     /// Whether membership was stable for a while before the inspection.
     pub(crate) settled: bool,
     /// A description of each problem. Empty if the network is healthy.
@@ -49,9 +49,9 @@ pub(crate) struct Peer {
     /// Whether this command reaches the peer only through a relay.
     pub(crate) relayed: bool,
     /// The names of the peer's tags, or their ids if the names are unknown.
-    pub(crate) tags: Vec<String>,
+    pub(crate) tags: Vec<Name>,
     /// The names or ids of the streams that the peer produces.
-    pub(crate) streams: Vec<String>,
+    pub(crate) streams: Vec<Name>,
     /// The smoothed round-trip time, in microseconds.
     pub(crate) rtt_us: Option<u64>,
     /// The uptime that the peer reports, in milliseconds.
@@ -96,7 +96,7 @@ impl Peer {
 #[derive(Debug, Serialize)]
 pub(crate) struct Stream {
     pub(crate) id: StreamId,
-    pub(crate) name: String,
+    pub(crate) name: Name,
     pub(crate) producers: Vec<PeerId>,
     pub(crate) consumers: Vec<PeerId>,
     /// The number of messages that producers send per second, counted once per consumer.
@@ -112,7 +112,7 @@ pub(crate) struct Stream {
 #[derive(Debug, Serialize)]
 pub(crate) struct Function {
     pub(crate) id: FunctionId,
-    pub(crate) name: String,
+    pub(crate) name: Name,
     /// The peers that serve the function or have served it.
     pub(crate) handlers: Vec<PeerId>,
     pub(crate) callers: Vec<PeerId>,
@@ -127,7 +127,7 @@ pub(crate) struct Function {
 #[derive(Debug, Serialize)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
-    pub(crate) name: String,
+    pub(crate) name: Name,
     pub(crate) leader: Option<PeerId>,
     pub(crate) term: u64,
     /// The highest commit index of any member.
@@ -233,7 +233,7 @@ impl From<&Unavailable> for Reason {
     fn from(reason: &Unavailable) -> Self {
         Self {
             code: reason.code(),
-            description: text::escape(&reason.to_string()),
+            description: reason.to_string(),
             remedy: reason.remedy(),
             is_candidate: matches!(reason, Unavailable::Forming(Some(_))),
             awaited: match reason {
@@ -250,8 +250,8 @@ impl From<&Unavailable> for Reason {
 
 /// The names of tags and streams. Names from the user take precedence over those that peers report.
 pub(super) struct Names {
-    tags: BTreeMap<Tag, String>,
-    streams: BTreeMap<StreamId, String>,
+    tags: BTreeMap<Tag, Name>,
+    streams: BTreeMap<StreamId, Name>,
 }
 
 impl Names {
@@ -260,27 +260,35 @@ impl Names {
         reported: impl Iterator<Item = &'a Inspection> + Clone,
     ) -> Self {
         let tags = reported.clone().flat_map(|it| &it.tags);
-        let tags = tags.map(|(tag, name)| (*tag, name.to_string()));
+        let tags = tags.map(|(tag, name)| (*tag, name.clone()));
         let streams = reported.flat_map(|it| &it.streams);
-        let streams = streams.map(|it| (it.stream, it.name.to_string()));
+        let streams = streams.map(|it| (it.stream, it.name.clone()));
         Self {
             tags: tags
-                .chain(known_names.iter().map(|name| (name.into(), name.clone())))
+                .chain(
+                    known_names
+                        .iter()
+                        .map(|name| (name.into(), name.as_str().into())),
+                )
                 .collect(),
             streams: streams
-                .chain(known_names.iter().map(|name| (name.into(), name.clone())))
+                .chain(
+                    known_names
+                        .iter()
+                        .map(|name| (name.into(), name.as_str().into())),
+                )
                 .collect(),
         }
     }
 
-    fn tag(&self, tag: &Tag) -> String {
+    fn tag(&self, tag: &Tag) -> Name {
         let name = self.tags.get(tag).cloned();
-        name.unwrap_or_else(|| tag.to_string())
+        name.unwrap_or_else(|| tag.to_string().into())
     }
 
-    fn stream(&self, stream: &StreamId) -> String {
+    fn stream(&self, stream: &StreamId) -> Name {
         let name = self.streams.get(stream).cloned();
-        name.unwrap_or_else(|| stream.to_string())
+        name.unwrap_or_else(|| stream.to_string().into())
     }
 }
 
@@ -326,7 +334,7 @@ impl Report {
             .iter_mut()
             .for_each(|it| it.detect_lost_quorum(answer));
         // The consumers of a log or of a group's outputs report the group as a stream.
-        let is_group = |name: &str| report.groups.iter().any(|it| it.name == name);
+        let is_group = |name: &Name| report.groups.iter().any(|it| it.name == *name);
         report
             .streams
             .retain(|it| !it.producers.is_empty() || !is_group(&it.name));
@@ -376,10 +384,9 @@ impl Report {
     }
 
     pub(crate) fn to_json(&self) -> String {
-        let mut text =
+        let json =
             serde_json::to_string_pretty(self).expect("ids and numbers always serialize as JSON");
-        text.push('\n');
-        text
+        escape_json(&json) + "\n"
     }
 }
 
@@ -456,7 +463,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
         });
         Some(Group {
             id,
-            name: latest.name.to_string(),
+            name: latest.name.clone(),
             leader: latest.leader,
             term: latest.term.0,
             committed,
@@ -585,7 +592,7 @@ fn functions(answers: &InspectionResponses<'_>) -> Vec<Function> {
         });
         Function {
             id,
-            name: reports[0].1.name.to_string(),
+            name: reports[0].1.name.clone(),
             handlers: handlers.iter().map(|it| it.0).collect(),
             callers: callers.iter().map(|it| it.0).collect(),
             calls_per_s: calls as f64 / answers.interval.as_secs_f64().max(0.001),

@@ -19,7 +19,7 @@ fn request(address: &str, host: &str, path: &str) -> String {
     answer
 }
 
-fn get(address: &str, path: &str) -> String {
+pub(crate) fn get(address: &str, path: &str) -> String {
     let answer = request(address, address, path);
     let (head, text) = answer
         .split_once("\r\n\r\n")

@@ -11,3 +11,4 @@ mod peers;
 mod replicas;
 mod secrets;
 mod streams;
+mod text;

@@ -168,7 +168,7 @@ async fn state_machine_panic_stops_the_group_but_not_the_node() {
 async fn query_panic_stops_the_group_only_on_its_node() {
     let members = bounded(three()).await;
     let error = bounded(members[0].1.query(true, Weak)).await;
-    let reason = Stopped::Panicked("deliberate panic in a query".to_owned());
+    let reason = Stopped::Panicked("deliberate panic in a query".into());
     assert_eq!(error, Err(QueryError::Stopped(reason)));
     bounded(members[1].1.execute(Command::Add(3)))
         .await

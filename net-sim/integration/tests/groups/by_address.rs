@@ -43,7 +43,7 @@ async fn run_node(
         number: 0,
     };
     while phase.get() < Phase::Over {
-        if group.status().waiting == Some(Waiting::Unreachable(["door:4400".to_owned()].into())) {
+        if group.status().waiting == Some(Waiting::Unreachable(["door:4400".into()].into())) {
             notes.record_query(name);
         }
         let is_new = !notes.acknowledged().contains(&line);

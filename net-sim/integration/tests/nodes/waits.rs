@@ -124,7 +124,7 @@ fn a_dead_producer_or_consumer_reports_the_reason_on_first_use() {
         let other_type = streams.producer::<String>();
         let mut other_type = other_type.with_stream_id(u64::stream_id()).build()?;
         let cause = streams.producer::<u64>().build().unwrap_err();
-        let failed = Stopped::Failed(cause.to_string());
+        let failed = Stopped::Failed(cause.to_string().into());
         let dead = streams.produce::<u64>();
         assert_eq!(dead.when().online().await, Err(failed.clone()));
         assert_eq!(

@@ -52,13 +52,11 @@ fn the_key_that_reaches_the_limit_of_waiting_messages_is_reported() {
     log.append("bba");
     log.recv(worker, 2);
     log.append(&"a".repeat(999_998));
-    assert_eq!(log.state.blocking_key(), None);
+    assert_eq!(log.state.blocking_consumer_group(), None);
     log.append("aac");
     let key = MessageKey::new(b"a");
-    assert_eq!(
-        log.state.blocking_key(),
-        Some((key.clone(), GROUP.to_owned()))
-    );
+    assert_eq!(log.state.blocking_consumer_group(), Some(GROUP.into()));
+    assert_eq!(log.state.blocking_key(GROUP), Ok(Some(key.clone())));
     assert_eq!(log.offsets(worker, 1), []);
     assert_eq!(log.control(LogControl::DiscardWaiting(key)), Ok(999_999));
     assert_eq!(log.offsets(worker, 1), [(1_000_003, 1)]);

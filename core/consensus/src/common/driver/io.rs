@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, Instant};
 
 use super::creation::{Claim, Creation};
@@ -244,7 +245,7 @@ pub enum Rejection {
     NotEnoughVoters,
     /// The gateway of a client cannot decode the command.
     #[error("the members cannot decode the command: {0}")]
-    Invalid(String),
+    Invalid(DisplayText),
     /// The client has not proved the group's write key.
     #[error("this client is read-only; writing requires the group's write key")]
     ReadOnly,

@@ -9,12 +9,14 @@
 //! group must have no other events, and rejects commands until the restore is complete.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::id::Digest;
-use smalti_base::{text, wire};
+use smalti_base::text::DisplayText;
+use smalti_base::wire;
 
 use super::commands::{CommandKind, Commands, CommandsBuilder};
 use crate::EventBatch;
+use crate::stored::Stored;
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,9 +44,19 @@ pub enum RestoreStep {
         /// The offset after the events of the previous step, or zero.
         after: u64,
         /// The events, in ascending order.
-        #[serde(with = "crate::stored")]
+        #[serde(
+            serialize_with = "crate::stored::serialize",
+            deserialize_with = "decode_batches"
+        )]
         batches: Vec<EventBatch>,
     },
+}
+
+/// The maximum number of batches in a step. Restores use much smaller steps.
+const STEP_BATCHES_MAX: usize = 65_536;
+
+fn decode_batches<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<EventBatch>, D::Error> {
+    wire::bounded_list::vec::<_, _, STEP_BATCHES_MAX>(from).map(Stored::from_record)
 }
 
 /// The result of a step.
@@ -58,7 +70,7 @@ pub enum RestoreOutcome {
     /// The group has events that are not from this backup. The state is unchanged.
     HasEvents,
     /// The backup is not a valid state of this state machine. The state is unchanged.
-    Refused(#[serde(deserialize_with = "text::deserialize")] String),
+    Refused(DisplayText),
 }
 
 impl RestoreStep {

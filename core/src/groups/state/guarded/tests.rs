@@ -255,7 +255,7 @@ fn after_a_panic_nothing_is_applied_answered_or_saved() {
     apply::<Counter>(&mut machine, &[13]);
     let unlucky = Stopped::Poisoned {
         entry: ENTRY,
-        reason: "unlucky".to_owned(),
+        reason: "unlucky".into(),
     };
     assert_eq!(machine.failed(), Some(&unlucky));
     assert!(apply::<Counter>(&mut machine, &[1]).is_empty());
@@ -278,7 +278,7 @@ fn skipped_entry_is_rejected_and_later_entries_are_applied() {
 
 #[test]
 fn refused_state_stops_the_state_machine() {
-    let refused = Stopped::Refused("a hundred".to_owned());
+    let refused = Stopped::Refused("a hundred".into());
     let mut machine = guarded(Counter::default());
     apply::<Counter>(&mut machine, &[100]);
     assert_eq!(machine.failed(), Some(&refused));
