@@ -23,6 +23,8 @@ pub(super) struct Prober {
     /// The deadlines of outstanding probes, oldest first. Completed probes are skipped.
     deadlines: VecDeque<(Instant, PeerId)>,
     outstanding: usize,
+    /// Whether the next probe goes to a peer that has an estimate, if one is due.
+    prefers_measured: bool,
     next_at: Instant,
     deadline: Instant,
 }
@@ -46,6 +48,7 @@ impl Prober {
             due: BTreeSet::new(),
             deadlines: VecDeque::new(),
             outstanding: 0,
+            prefers_measured: false,
             next_at: Instant::ZERO,
             deadline: Instant::FAR_FUTURE,
         }
@@ -98,6 +101,9 @@ impl Prober {
             }
             Phase::Outstanding(_) => self.outstanding -= 1,
         }
+        // Liveness: any member can announce peers that do not exist. Each probe that is spent on
+        // one of them lets a real peer pass the others in the queue.
+        self.prefers_measured |= sample.is_none() && state.estimate.is_none();
         let next = now + self.interval;
         state.phase = Phase::Due(next);
         self.due.insert((next, *peer));
@@ -148,7 +154,11 @@ impl Prober {
         if self.outstanding >= OUTSTANDING_MAX || now < self.next_at {
             return None;
         }
-        let (at, peer) = self.due.first().copied().filter(|(at, _)| *at <= now)?;
+        let mut due = self.due.iter().copied().take_while(|(at, _)| *at <= now);
+        let first = due.clone().next()?;
+        let prefers_measured = std::mem::take(&mut self.prefers_measured);
+        let preferred = due.find(|(_, peer)| !prefers_measured || self.has_estimate(peer));
+        let (at, peer) = preferred.unwrap_or(first);
         self.due.remove(&(at, peer));
         let deadline = now + PROBE_TIMEOUT;
         if let Some(state) = self.peers.get_mut(&peer) {
@@ -252,6 +262,15 @@ mod tests {
             let times = probed.iter().filter(|(_, peer)| *peer == id).count();
             assert!((2..=3).contains(&times), "{id:?} was probed {times} times");
         }
+    }
+
+    #[test]
+    fn made_up_peers_do_not_delay_the_probes_of_a_measured_one() {
+        let (mut prober, ids) = peers(255);
+        prober.sample(Instant::ZERO, &ids[0], Some(Duration::from_millis(1)));
+        let probed = run(&mut prober, None, Instant::ZERO + INTERVAL * 5);
+        let times = probed.iter().filter(|(_, peer)| *peer == ids[0]).count();
+        assert!(times >= 3, "the peer was probed {times} times");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
@@ -12,15 +12,41 @@ use tokio::sync::Notify;
 /// The maximum number of announced addresses that are stored per peer.
 pub(crate) const ADDRESSES_PER_PEER_MAX: usize = 8;
 
-/// The maximum number of peers. If the book is full, each new peer evicts an arbitrary peer. The
-/// addresses of an evicted peer are added again at its next dial.
+/// The maximum number of peers. If the book is full, each new peer evicts another one, if possible
+/// one that has never connected.
 const PEERS_MAX: usize = 65_536;
 
 /// The last known addresses of peers, both announced and observed.
 #[derive(Default)]
 pub(crate) struct AddressBook {
     peers: Mutex<BTreeMap<PeerId, KnownAddresses>>,
-    changed: Notify,
+    /// The notifications of the peers for which a task waits. Each peer has its own, because any
+    /// member can cause thousands of dials and of changes.
+    awaited: Mutex<BTreeMap<PeerId, AwaitedPeer>>,
+}
+
+#[derive(Default)]
+struct AwaitedPeer {
+    changed: Arc<Notify>,
+    waiters: usize,
+}
+
+/// Unregisters a waiter when it is dropped.
+struct AddressWaiter<'a> {
+    book: &'a AddressBook,
+    peer: PeerId,
+    changed: Arc<Notify>,
+}
+
+impl Drop for AddressWaiter<'_> {
+    fn drop(&mut self) {
+        let mut all = self.book.awaited.lock().ignore_poison();
+        let awaited = all.entry(self.peer).or_default();
+        awaited.waiters -= 1;
+        if awaited.waiters == 0 {
+            all.remove(&self.peer);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -97,14 +123,41 @@ impl AddressBook {
         peer: PeerId,
         is_new: impl Fn(&SocketAddr) -> bool,
     ) -> Vec<SocketAddr> {
-        loop {
-            let changed = self.changed.notified();
+        let found = || {
             let mut addresses = self.addresses(peer);
             addresses.retain(&is_new);
-            if !addresses.is_empty() {
-                return addresses;
+            (!addresses.is_empty()).then_some(addresses)
+        };
+        self.wait_for(peer, found).await
+    }
+
+    /// Returns whether the book has the source address of a connection from `peer`.
+    pub(super) fn is_observed(&self, peer: &PeerId) -> bool {
+        let book = self.lock();
+        book.get(peer).is_some_and(|known| known.observed.is_some())
+    }
+
+    /// Calls `result` now and after each change of the addresses of `peer`, until it returns a
+    /// value.
+    pub(super) async fn wait_for<T>(&self, peer: PeerId, result: impl Fn() -> Option<T>) -> T {
+        let waiter = self.register_waiter(peer);
+        loop {
+            let changed = waiter.changed.notified();
+            if let Some(result) = result() {
+                return result;
             }
             changed.await;
+        }
+    }
+
+    fn register_waiter(&self, peer: PeerId) -> AddressWaiter<'_> {
+        let mut all = self.awaited.lock().ignore_poison();
+        let awaited = all.entry(peer).or_default();
+        awaited.waiters += 1;
+        AddressWaiter {
+            book: self,
+            peer,
+            changed: awaited.changed.clone(),
         }
     }
 
@@ -118,12 +171,18 @@ impl AddressBook {
     fn with(&self, peer: PeerId, change: impl FnOnce(&mut KnownAddresses)) {
         let mut book = self.lock();
         if book.len() >= PEERS_MAX && !book.contains_key(&peer) {
-            // Ids are random, so evicting the first one evicts an arbitrary peer.
-            book.pop_first();
+            // Made-up peers must not evict the addresses of a peer that is in use.
+            let unobserved = book.iter().find(|(_, known)| known.observed.is_none());
+            match unobserved.map(|(peer, _)| *peer) {
+                Some(evicted) => drop(book.remove(&evicted)),
+                None => drop(book.pop_first()),
+            }
         }
         change(book.entry(peer).or_default());
         drop(book);
-        self.changed.notify_waiters();
+        if let Some(awaited) = self.awaited.lock().ignore_poison().get(&peer) {
+            awaited.changed.notify_waiters();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerId, KnownAddresses>> {
@@ -133,6 +192,10 @@ impl AddressBook {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use futures_util::FutureExt;
+
     use super::*;
 
     const PEER: PeerId = PeerId::from_bytes([1; 32]);
@@ -155,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn full_book_accepts_new_peers() {
+    fn full_book_accepts_new_peers_and_retains_those_that_have_connected() {
         let book = AddressBook::default();
         let peer = |n: u32| {
             let mut id = [0; 32];
@@ -163,9 +226,28 @@ mod tests {
             PeerId::from_bytes(id)
         };
         let many = u32::try_from(PEERS_MAX).unwrap() + 10;
-        (0..many).for_each(|n| book.observe(peer(n), address(1)));
+        book.observe(peer(0), address(1));
+        (1..many).for_each(|n| book.set_announced(peer(n), &[address(1)]));
+        assert_eq!(book.addresses(peer(0)), [address(1)]);
         assert_eq!(book.addresses(peer(many - 1)), [address(1)]);
         assert_eq!(book.lock().len(), PEERS_MAX);
+    }
+
+    #[test]
+    fn a_waiter_is_woken_only_by_its_own_peer() {
+        let book = AddressBook::default();
+        let checks = Cell::new(0);
+        let mut waiting = Box::pin(book.wait_for(PEER, || {
+            checks.set(checks.get() + 1);
+            book.is_observed(&PEER).then_some(())
+        }));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        book.observe(PeerId::from_bytes([2; 32]), address(1));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        assert_eq!(checks.get(), 1);
+        book.observe(PEER, address(1));
+        assert_eq!(waiting.now_or_never(), Some(()));
+        assert!(book.awaited.lock().unwrap().is_empty());
     }
 
     #[test]

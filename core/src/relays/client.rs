@@ -161,7 +161,7 @@ impl Relays {
             return self.announce(&reachable);
         }
         let (events, queue) = mpsc::channel(EVENTS_MAX);
-        let mut catalog = self.discovery.catalog_watch();
+        let mut catalog = self.discovery.catalog_watch_with_rtts();
         let sender = events.clone();
         self.tasks.spawn("watch for relays", async move {
             let mut current = Ok(catalog.current());

@@ -31,7 +31,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which the number of concurrent requests doubles until a member accepts one.
 const HEDGE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The maximum number of concurrent requests.
+/// The maximum number of concurrent requests. The members that are known to exist have as many
+/// again.
 const REQUESTS_MAX: usize = 64;
 
 /// The interval at which a client reports that it knows no member.
@@ -295,10 +296,32 @@ impl MemberSelection {
         let hedges = now.since(since).as_millis() / HEDGE_INTERVAL.as_millis();
         self.timeout = now + HEDGE_INTERVAL;
         let limit = 1 << hedges.min(REQUESTS_MAX.ilog2().into());
+        self.start_requests(now, candidates, limit, |_| true);
+        // Liveness: after one failure, a real member ranks behind any number of made-up ones. From
+        // the first hedge on, the members that are known to exist compete only with each other.
+        let exists = |it: &&Candidate| it.rtt.is_some() || it.peer == self.local;
+        let existing = Vec::from_iter(candidates.iter().filter(exists).copied());
+        let competes = |peer: &PeerId| existing.iter().any(|it| it.peer == *peer);
+        self.start_requests(now, &existing, limit / 2, competes);
+    }
+
+    /// Starts requests to the best `candidates`, until `limit` promising requests are pending. Only
+    /// the requests to the peers that satisfy `competes` count.
+    fn start_requests(
+        &mut self,
+        now: Instant,
+        candidates: &[Candidate],
+        limit: usize,
+        competes: impl Fn(&PeerId) -> bool,
+    ) {
+        let pending = Vec::from_iter(self.requests.keys().copied().filter(competes));
         // A request to a suspected member only tests whether it has recovered.
         let is_promising = |peer: &&PeerId| !self.suspects.contains(*peer);
-        let mut promising = self.requests.keys().filter(is_promising).count();
-        while promising < limit && self.requests.len() < REQUESTS_MAX {
+        let mut promising = pending.iter().filter(is_promising).count();
+        for _ in pending.len()..REQUESTS_MAX {
+            if promising >= limit {
+                return;
+            }
             let idle = candidates
                 .iter()
                 .filter(|it| !self.requests.contains_key(&it.peer));

@@ -1,9 +1,9 @@
 //! Relay selection, which decides through which relays a node can be reached and announces them.
 //!
 //! A node maintains links to [`RELAYS_MAX`] relays. It never replaces a working link, because that
-//! would interrupt the connections that the relay carries. A free slot goes to the relay with the
-//! fewest consecutive failures, and among those to the nearest. A relay that has failed is not
-//! tried again until its backoff has expired.
+//! would interrupt the connections that the relay carries. A free slot goes to a relay with a known
+//! round-trip time, among those to the one with the fewest consecutive failures, and then to the
+//! nearest. A relay that has failed is not tried again until its backoff has expired.
 
 #[cfg(test)]
 mod tests;
@@ -200,12 +200,12 @@ impl RelaySelection {
                 .filter(|(_, relay)| relay.state == RelayLinkState::Idle);
             // Rank by failures before round-trip time, because a dead relay can remain in the
             // catalog for minutes. Otherwise, nearby dead relays would take turns in the slots, and
-            // a working relay would never be tried.
+            // a working relay would never be tried. A relay without a round-trip time may not
+            // exist, and any number of those would precede a real relay that has failed once.
             let best = idle.min_by_key(|(peer, relay)| {
-                let rtt = relay
-                    .rtt
-                    .map_or(u128::MAX, |rtt| rtt.as_millis() / RTT_STEP_MILLIS);
-                (relay.failures, rtt, xor_distance(&self.local, peer))
+                let rtt = relay.rtt.map(|rtt| rtt.as_millis() / RTT_STEP_MILLIS);
+                let distance = xor_distance(&self.local, peer);
+                (rtt.is_none(), relay.failures, rtt, distance)
             });
             let Some((&peer, relay)) = best else {
                 return;

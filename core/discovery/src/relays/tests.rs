@@ -123,6 +123,16 @@ fn near_dead_relays_do_not_exclude_a_distant_working_one() {
 }
 
 #[test]
+fn made_up_relays_do_not_exclude_a_real_one_that_has_failed() {
+    let mut node = RelayClientNode::new(0);
+    let listed = node.list(&[(1, 0), (2, 0), (3, 0), (4, 10)]);
+    assert_eq!(listed, [connect(0, 4), connect(1, 1)]);
+    assert_eq!(node.lose(0), [connect(2, 2)]);
+    assert_eq!(node.wait().1, []);
+    assert_eq!(node.lose(1), [connect(3, 4)]);
+}
+
+#[test]
 fn only_a_lasting_link_resets_the_backoff() {
     let mut node = RelayClientNode::new(0);
     let max = Backoff::default().max();

@@ -35,6 +35,9 @@ const EJECTION: Backoff = Backoff::exponential(Duration::from_secs(1), Duration:
 const FULL_FOR: Duration = Duration::from_millis(10);
 /// The interval between two attempts to reach a suspected handler.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of handlers that were never reached and are dialled in one
+/// [`RECHECK_INTERVAL`].
+const UNREACHED_RECHECKS_MAX: usize = 16;
 /// The time after which an unused handler or pool is forgotten.
 const RETENTION: Duration = Duration::from_secs(300);
 /// The cost of one retry in the retry budget, to which each call adds one. The budget allows a
@@ -53,6 +56,8 @@ pub struct Candidates<'a> {
     pub is_validating: bool,
     /// Returns whether a peer has neither a connection nor a recent announcement.
     pub is_stale: &'a dyn Fn(&PeerId) -> bool,
+    /// Returns whether a peer has ever completed a handshake. Any other peer may not exist.
+    pub is_reached: &'a dyn Fn(&PeerId) -> bool,
     /// Returns the round-trip time to a peer, if it is known.
     pub rtt: &'a dyn Fn(&PeerId) -> Option<Duration>,
 }
@@ -135,6 +140,10 @@ pub struct Pool {
     retry_budget: u32,
     /// Whether the function's previous reply required a dedicated stream.
     had_large_reply: bool,
+    /// The time until which the handlers that were never reached are tried last.
+    avoids_unreached_until: Instant,
+    /// The time of the next rechecks of such handlers.
+    unreached_recheck_at: Instant,
     pruned_at: Instant,
     rng: ChaCha8Rng,
     #[cfg(feature = "testing")]
@@ -149,6 +158,8 @@ impl Pool {
             handlers: BTreeMap::new(),
             retry_budget: RETRY_BUDGET,
             had_large_reply: false,
+            avoids_unreached_until: Instant::ZERO,
+            unreached_recheck_at: Instant::ZERO,
             pruned_at: Instant::ZERO,
             rng,
             #[cfg(feature = "testing")]
@@ -222,12 +233,25 @@ impl Pool {
         (run >= FAILURES_MIN && probability < 1 << 19) || has_high_rate
     }
 
-    /// Returns the suspected handlers that should be dialled, to find out if they have recovered.
+    /// Returns the handlers that calls avoid and that should be dialled, to find out if they are
+    /// reachable. Must be called before each step of a router.
     pub fn take_rechecks(&mut self, now: Instant, candidates: &Candidates<'_>) -> Vec<PeerId> {
-        let suspected = candidates
-            .handlers
-            .iter()
-            .filter(|it| candidates.suspects.contains(it));
+        let handlers = || candidates.handlers.iter();
+        let is_suspected = |peer: &PeerId| candidates.suspects.contains(peer);
+        // Liveness: any member can announce handlers that do not exist. Once one such handler has
+        // failed, calls must not try all of the others before a handler that is known to exist.
+        let has_failed = |peer: &&PeerId| is_suspected(peer) || self.is_ejected(now, peer);
+        if !handlers().filter(has_failed).all(candidates.is_reached) {
+            self.avoids_unreached_until = now + RETENTION;
+        }
+        let mut unreached = Vec::new();
+        if now < self.avoids_unreached_until && now >= self.unreached_recheck_at {
+            self.unreached_recheck_at = now + RECHECK_INTERVAL;
+            unreached.extend(handlers().filter(|it| !(candidates.is_reached)(it)));
+            unreached.sort_by_cached_key(|it| self.handlers.get(*it).map(|it| it.recheck_at));
+            unreached.truncate(UNREACHED_RECHECKS_MAX);
+        }
+        let suspected = handlers().filter(|it| is_suspected(it) && (candidates.is_reached)(it));
         let is_due = |peer: &&PeerId| {
             let handler = self.handlers.entry(**peer).or_default();
             let is_due = handler.recheck_at <= now;
@@ -237,11 +261,22 @@ impl Pool {
             }
             is_due
         };
-        suspected.filter(is_due).copied().collect()
+        suspected.chain(unreached).filter(is_due).copied().collect()
+    }
+
+    fn is_ejected(&self, now: Instant, peer: &PeerId) -> bool {
+        let handler = self.handlers.get(peer);
+        handler.is_some_and(|it| it.ejected_until > now)
+    }
+
+    /// Returns whether `peer` has probably crashed, or may not exist.
+    fn is_doubtful(&self, now: Instant, peer: &PeerId, candidates: &Candidates<'_>) -> bool {
+        (candidates.is_stale)(peer)
+            || (now < self.avoids_unreached_until && !(candidates.is_reached)(peer))
     }
 
     /// Returns the healthiest handlers that are not `excluded`. Ejected handlers are used only if
-    /// there are no others, then stale ones, and suspected ones as the last resort.
+    /// there are no others, then doubtful ones, and suspected ones as the last resort.
     pub(super) fn healthiest(
         &self,
         now: Instant,
@@ -255,11 +290,10 @@ impl Pool {
             .iter()
             .filter(|it| !excluded.contains(it))
         {
-            let handler = self.handlers.get(peer);
             let rank = [
                 candidates.suspects.contains(peer),
-                candidates.handlers.len() > 1 && (candidates.is_stale)(peer),
-                handler.is_some_and(|it| it.ejected_until > now),
+                candidates.handlers.len() > 1 && self.is_doubtful(now, peer, candidates),
+                self.is_ejected(now, peer),
             ];
             if best.is_none_or(|best| rank < best) {
                 best = Some(rank);
@@ -272,11 +306,12 @@ impl Pool {
         peers
     }
 
-    /// Returns the handlers that are ejected but not suspected.
+    /// Returns the handlers that are ejected, but have been reached and are not suspected.
     pub(super) fn ejected(&self, now: Instant, candidates: &Candidates<'_>) -> Vec<PeerId> {
         let is_ejected = |peer: &&PeerId| {
-            let handler = self.handlers.get(peer);
-            handler.is_some_and(|it| it.ejected_until > now) && !candidates.suspects.contains(peer)
+            self.is_ejected(now, peer)
+                && !candidates.suspects.contains(peer)
+                && (candidates.is_reached)(peer)
         };
         candidates
             .handlers

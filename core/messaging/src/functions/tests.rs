@@ -35,6 +35,7 @@ fn healthy(handlers: &[PeerId]) -> Candidates<'_> {
         suspects: &NO_SUSPECTS,
         is_validating: false,
         is_stale: &|_| false,
+        is_reached: &|_| true,
         rtt: &|_| None,
     }
 }
@@ -124,6 +125,32 @@ fn stale_handlers_are_tried_last() {
         let attempt = send(router.next(NOW, &mut pool, &candidates));
         assert_ne!(attempt.peer, PEERS[1]);
     }
+}
+
+#[test]
+fn made_up_handlers_delay_only_one_call_and_are_dialled_in_the_background() {
+    let handlers = Vec::from_iter((0..=255).map(|it| PeerId::from_bytes([it; 32])));
+    let candidates = Candidates {
+        is_reached: &|peer| *peer == PEERS[1],
+        ..healthy(&handlers)
+    };
+    let mut pool = pool(None);
+    let mut wasted = 0;
+    let mut dialled = Vec::new();
+    for now in (0..64).map(|call| Instant::from_nanos(call * 500 * MS)) {
+        dialled.extend(pool.take_rechecks(now, &candidates));
+        let peer = send(Router::new(PLAIN, &mut pool).next(now, &mut pool, &candidates)).peer;
+        let health = if peer == PEERS[1] {
+            Health::Succeeded
+        } else {
+            wasted += 1;
+            Health::Unreachable
+        };
+        pool.end(now, peer, Duration::ZERO, health);
+    }
+    assert_eq!(wasted, 1);
+    assert_eq!(dialled.len(), 16 * 16, "the rate of dials is limited");
+    assert_eq!(BTreeSet::from_iter(dialled).len(), handlers.len() - 1);
 }
 
 fn tolerates_errors_of_all_handlers(mut pool: Pool) {

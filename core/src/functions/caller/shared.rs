@@ -73,7 +73,7 @@ impl CallerCore {
         let mut is_validating = false;
         if let Some(gate) = &self.gate {
             handlers.to_mut().retain(|peer| {
-                let decision = gate.decision(peer);
+                let decision = gate.known_decision(peer);
                 is_validating |= decision.is_none();
                 decision == Some(true)
             });
@@ -86,6 +86,7 @@ impl CallerCore {
             suspects: &suspects,
             is_validating,
             is_stale: &|peer| connections.is_stale(&known.catalog, now, peer),
+            is_reached: &|peer| connections.is_reached(peer),
             rtt: &|peer| known.catalog.rtt(peer),
         };
         let mut pool = self.pool();
@@ -96,8 +97,8 @@ impl CallerCore {
         output
     }
 
-    /// Probes a suspected handler in the background, so that no call has to be spent on finding out
-    /// whether the handler has recovered.
+    /// Probes a handler in the background, so that no call has to be spent on finding out whether
+    /// the handler is reachable.
     fn recheck(&self, peer: PeerId) {
         let shared = self.functions.0.clone();
         self.functions
@@ -222,8 +223,16 @@ impl CallerCore {
             self.is_served_by(&catalog, peer) && satisfies(&catalog, peer, &self.predicates)
         };
         let unchanged = known.handlers.iter().filter(|it| !touched.contains(it));
-        let handlers = unchanged.chain(touched.iter().filter(is_handler));
-        let mut handlers: Vec<PeerId> = handlers.copied().collect();
+        let mut handlers: Vec<PeerId> = touched.iter().filter(is_handler).copied().collect();
+        // An unreachable handler stays undecided. Requests for each call, instead of for each
+        // change of an entry, would flood the worker that also validates the real peers.
+        if let Some(gate) = &self.gate {
+            let is_undecided = |peer: &&PeerId| gate.known_decision(peer).is_none();
+            for peer in handlers.iter().filter(is_undecided) {
+                gate.request_decision(peer);
+            }
+        }
+        handlers.extend(unchanged);
         handlers.sort_unstable();
         let known = Arc::new(KnownHandlers { catalog, handlers });
         *self.state.lock().ignore_poison() = known.clone();

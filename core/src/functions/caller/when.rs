@@ -100,7 +100,8 @@ impl PeerSource for AvailableHandlers {
         }
         let known = self.core.refreshed();
         let gate = self.core.gate.as_ref();
-        let is_admitted = |peer: &&PeerId| gate.is_none_or(|gate| gate.admits(peer));
+        let is_admitted =
+            |peer: &&PeerId| gate.is_none_or(|gate| gate.known_decision(peer) == Some(true));
         let admitted = known.handlers.iter().filter(is_admitted);
         condition.is_met_among(admitted.filter_map(|peer| known.catalog.get(peer)))
     }

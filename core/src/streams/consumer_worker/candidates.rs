@@ -120,6 +120,7 @@ impl ProducerCandidates {
                     .gate
                     .as_ref()
                     .is_none_or(|gate| gate.admits(peer)),
+            is_reached: *peer == self.discovery.local_id() || self.catalog.rtt(peer).is_some(),
             cost: self.cost(&self.catalog, entry),
         })
     }

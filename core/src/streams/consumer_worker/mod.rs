@@ -66,11 +66,13 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         };
         streams.register_consumer(start.subscribe.stream, start.subscribe.consumer, consumer);
     }
-    let catalog = if start
-        .criteria
-        .preferences
-        .iter()
-        .any(|it| matches!(it, Preference::Near))
+    // With a limit, the selection depends on whether a producer has a round-trip time.
+    let catalog = if start.has_producer_limit
+        || start
+            .criteria
+            .preferences
+            .iter()
+            .any(|it| matches!(it, Preference::Near))
     {
         discovery.catalog_watch_with_rtts()
     } else {

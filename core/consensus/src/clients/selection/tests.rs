@@ -37,6 +37,8 @@ struct Client {
     machine: MemberSelection,
     members: BTreeMap<PeerId, Kind>,
     stale: BTreeSet<PeerId>,
+    /// The members whose round-trip time is known.
+    measured: BTreeSet<PeerId>,
     gateway: Option<PeerId>,
     /// The time of the next reply of each member.
     replies: BTreeMap<PeerId, Instant>,
@@ -54,6 +56,7 @@ impl Client {
             machine: MemberSelection::new(LOCAL, suspects),
             members,
             stale: BTreeSet::new(),
+            measured: BTreeSet::new(),
             gateway: None,
             replies: BTreeMap::new(),
             requests: Vec::new(),
@@ -100,7 +103,7 @@ impl Client {
             self.listings += 1;
             let candidates = self.members.keys().map(|peer| Candidate {
                 peer: *peer,
-                rtt: None,
+                rtt: self.measured.contains(peer).then_some(MS),
                 is_stale: self.stale.contains(peer),
             });
             self.handle(SelectionInput::Candidates(candidates.collect()));
@@ -250,4 +253,16 @@ fn stale_members_are_tried_last() {
         assert_eq!(client.requests[0], fresh);
         assert_eq!(client.requests.len(), 3);
     }
+}
+
+#[test]
+fn made_up_members_delay_the_return_to_a_real_one_by_one_hedge_at_most() {
+    let mut client = Client::new(&[Silent; 200]);
+    client.members.insert(peer(0), Healthy);
+    client.measured.insert(peer(0));
+    client.run(10 * MS);
+    assert_eq!(client.gateway, Some(peer(0)));
+    client.handle(SelectionInput::Failed(peer(0), FollowEnd::Lost));
+    client.run(HEDGE_INTERVAL + RETRY_BACKOFF.nth(0) + 10 * MS);
+    assert_eq!(client.gateway, Some(peer(0)));
 }

@@ -96,6 +96,8 @@ pub struct Candidate {
     pub version: EntryVersion,
     /// Whether the application's predicates accept the producer.
     pub accepted: bool,
+    /// Whether the producer's node has ever completed a handshake. Any other node may not exist.
+    pub is_reached: bool,
     /// The cost of the producer.
     pub cost: Cost,
 }
@@ -330,6 +332,8 @@ struct Producer {
     /// `None` if the producer is listed but not accepted.
     link: Option<ProducerLink>,
     failures: u32,
+    /// See [`Candidate::is_reached`].
+    is_reached: bool,
     cost: Cost,
     /// A random tie-breaker, which spreads consumers over producers of equal cost.
     tie_breaker: u64,
@@ -501,6 +505,7 @@ impl ConsumerMachine {
             peer,
             version,
             accepted,
+            is_reached,
             cost,
         } = candidate;
         let tie_breaker = &mut self.rng;
@@ -509,12 +514,14 @@ impl ConsumerMachine {
             listed: true,
             link: None,
             failures: 0,
+            is_reached,
             cost: Cost::default(),
             tie_breaker: tie_breaker.random(),
         });
         let restarted = producer.version.run != version.run;
         producer.version = version;
         producer.listed = true;
+        producer.is_reached = is_reached;
         self.is_provisional |= cost.is_measured() && !producer.cost.is_measured();
         producer.cost = cost;
         if !accepted {
@@ -561,8 +568,17 @@ impl ConsumerMachine {
         // because the new subscription must resume at that position.
         let standby = self.standby.iter().copied();
         let mut standby: Vec<PeerId> = standby.filter(|peer| !self.is_leaving(peer)).collect();
-        if standby.len() > wanted {
+        if wanted > 0 && standby.len() > wanted {
             standby.sort_by(|one, other| self.prefer(one, other));
+            // Liveness: any member can announce producers that do not exist. Once one such producer
+            // has failed, the others must not precede a producer that is known to exist.
+            let is_false = |(peer, it): (&PeerId, &Producer)| {
+                !it.is_reached && (it.failures > 0 || self.suspects.contains(peer))
+            };
+            if self.producers.iter().any(is_false) {
+                let is_reached = |peer| self.producers.get(&peer).is_some_and(|it| it.is_reached);
+                standby.sort_by_key(|peer| (self.suspects.contains(peer), !is_reached(*peer)));
+            }
         }
         for peer in standby {
             if wanted == 0 {

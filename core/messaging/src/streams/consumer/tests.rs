@@ -28,6 +28,7 @@ fn candidate(n: u8) -> Candidate {
         peer: peer(n),
         version,
         accepted: true,
+        is_reached: true,
         cost: Cost::default(),
     }
 }

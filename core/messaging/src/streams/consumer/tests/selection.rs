@@ -200,3 +200,18 @@ fn a_producer_is_awaited_until_it_answers_is_suspected_or_times_out() {
     machine.handle_timeout(now + ANSWER_TIMEOUT);
     assert!(!machine.awaits_answer(&none));
 }
+
+#[test]
+fn a_reached_producer_replaces_the_first_made_up_one() {
+    let now = Instant::ZERO;
+    let made_up = (1..100).map(|n| Candidate {
+        is_reached: false,
+        ..at_cost(n, n.into())
+    });
+    let all = Vec::from_iter(made_up.chain([at_cost(100, 100)]));
+    for failure in [Input::Suspects([peer(1)].into()), lost(0, None)] {
+        let mut machine = with_producer_limit(1);
+        assert_eq!(listed(&mut machine, now, &all), [subscribe(0, 1)]);
+        assert_eq!(handle(&mut machine, now, failure), [subscribe(1, 100)]);
+    }
+}
