@@ -248,7 +248,7 @@ impl Transport for QuicRuntime {
 
     #[cfg(feature = "mdns")]
     fn search_mdns(&self, presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
-        Ok(Box::new(Mdns::start(&presence)?))
+        Ok(Box::new(Mdns::start(&self.tokio, presence)?))
     }
 
     #[cfg(not(feature = "mdns"))]

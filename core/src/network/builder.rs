@@ -456,7 +456,8 @@ impl NetworkBuilder {
     ///
     /// `/readyz` returns status 503 while a group of this node is
     /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They expose
-    /// ids, names, counters and error messages, but no application data.
+    /// ids, names, counters and error messages, but no application data. All requests share one
+    /// snapshot of the metrics, which is at most 1 s old.
     pub const fn with_prometheus_addr(mut self, address: SocketAddr) -> Self {
         self.prometheus_addr = Some(address);
         self

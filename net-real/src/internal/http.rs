@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use http_body_util::Full;
 pub use hyper::StatusCode;
-use hyper::body::{Bytes, Incoming};
+pub use hyper::body::Bytes;
+use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
@@ -56,8 +57,8 @@ pub struct Answer {
     pub status: StatusCode,
     /// The content type.
     pub kind: &'static str,
-    /// The body.
-    pub text: String,
+    /// The body, which many responses can share without a copy.
+    pub text: Bytes,
 }
 
 impl Answer {
@@ -66,12 +67,14 @@ impl Answer {
         Self {
             status,
             kind: "text/plain; charset=utf-8",
-            text: format!("{text}\n"),
+            text: format!("{text}\n").into(),
         }
     }
 }
 
 /// Serves requests until the future is dropped. `answer` returns the response to each request.
+///
+/// Any stranger can send requests, so `answer` must not compute or copy a large body for each one.
 pub async fn serve(
     listener: TcpListener,
     answer: impl Fn(Target<'_>) -> Answer + Clone + Send + 'static,
@@ -136,7 +139,7 @@ async fn serve_connection(stream: TcpStream, answer: impl Fn(Target<'_>) -> Answ
 }
 
 fn response(answer: Answer) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(answer.text.into()));
+    let mut response = Response::new(Full::new(answer.text));
     *response.status_mut() = answer.status;
     let kind = HeaderValue::from_static(answer.kind);
     response.headers_mut().insert(CONTENT_TYPE, kind);

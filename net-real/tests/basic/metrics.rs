@@ -59,6 +59,24 @@ async fn get(network: &Network, path: &str) -> (u16, String) {
     )
 }
 
+/// Requests `path` until `is_expected` accepts the body, because a response can be up to 1 s old.
+async fn get_until(
+    network: &Network,
+    path: &str,
+    is_expected: impl Fn(&str) -> bool,
+) -> (u16, String) {
+    let polled = async {
+        loop {
+            let (status, text) = get(network, path).await;
+            if is_expected(&text) {
+                return (status, text);
+            }
+            network.clock().sleep(Duration::from_millis(50)).await;
+        }
+    };
+    soon("the expected response", polled).await
+}
+
 /// Returns the documented metrics and their types.
 fn documented() -> BTreeMap<&'static str, &'static str> {
     let rows = DOCUMENTED
@@ -141,9 +159,7 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     // Wait for the metrics of the last message, which are updated just after the consumer receives
     // it. The delay is the last metric to be updated.
     let delays = "smalti_stream_delay_seconds_count{stream=\"Trade\"}";
-    let counted = async { while value(&get(&second, "/metrics").await.1, delays) < 10.0 {} };
-    soon("the count of the last trade", counted).await;
-    let (_, there) = get(&second, "/metrics").await;
+    let (_, there) = get_until(&second, "/metrics", |it| value(it, delays) >= 10.0).await;
     let consumed = "smalti_stream_messages_total{stream=\"Trade\",direction=\"consumed\"}";
     assert_eq!(value(&there, consumed), 10.0);
     assert_eq!(value(&there, delays), 10.0);
@@ -168,7 +184,7 @@ async fn node_is_ready_once_its_groups_are_online() {
         .with_config(config)
         .writer();
     let prices = soon("the first", prices).await.unwrap();
-    let (status, reason) = get(&first, "/readyz").await;
+    let (status, reason) = get_until(&first, "/readyz", |it| it != "ok\n").await;
     assert_eq!(status, 503);
     assert!(reason.starts_with("group prices: forming"), "{reason}");
     let (_, scraped) = get(&first, "/metrics").await;
@@ -183,7 +199,7 @@ async fn node_is_ready_once_its_groups_are_online() {
     let there = Map::<u8, u8>::writer(&second, unique_id!("prices"));
     let there = soon("the second", there).await.unwrap();
     soon("the map", prices.online()).await.unwrap();
-    assert_eq!(get(&first, "/readyz").await, (200, "ok\n".to_owned()));
+    assert_eq!(get_until(&first, "/readyz", |it| it == "ok\n").await.0, 200);
     drop(there);
     soon("the end", second.shutdown()).await;
     soon("the end", first.shutdown()).await;
@@ -198,12 +214,26 @@ async fn an_unreachable_bootstrap_peer_has_a_gauge() {
     let prices = Map::<u8, u8>::writer(&network, unique_id!("prices"));
     let _prices = soon("the map", prices).await.unwrap();
     let sample = "smalti_bootstrap_unreachable_seconds{peer=\"0707070707\"} ";
-    let reported = async {
-        while !get(&network, "/metrics").await.1.contains(sample) {
-            network.clock().sleep(Duration::from_millis(50)).await;
-        }
-    };
-    soon("the gauge", reported).await;
+    get_until(&network, "/metrics", |it| it.contains(sample)).await;
+    soon("the end", network.shutdown()).await;
+}
+
+#[tokio::test]
+async fn all_requests_share_a_snapshot_for_one_second() {
+    let network = node(None).build().await.unwrap();
+    // A paused clock does not advance automatically while a blocking task runs.
+    let (running, ended) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.recv_timeout(crate::nodes::TIMEOUT));
+    tokio::time::pause();
+    assert_eq!(get(&network, "/readyz").await.0, 200);
+    let _trades = network.streams().produce::<Trade>();
+    let has_stream = async || get(&network, "/metrics").await.1.contains("\"Trade\"");
+    tokio::time::advance(Duration::from_millis(999)).await;
+    assert_eq!(tokio::join!(has_stream(), has_stream()), (false, false));
+    tokio::time::advance(Duration::from_millis(1)).await;
+    assert!(has_stream().await);
+    tokio::time::resume();
+    drop(running);
     soon("the end", network.shutdown()).await;
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use smalti::internal::http::{self, Answer, StatusCode, Target};
+use smalti::internal::http::{self, Answer, Bytes, StatusCode, Target};
 use smalti::select;
 use smalti_base::sync::IgnorePoison;
 use tokio::net::TcpListener;
@@ -27,7 +27,7 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
     let address = listener.local_addr().map_err(failed)?;
     let shown = observe(arguments.observer, None, async |observer| {
         let report = observer.observe().await;
-        let state = Arc::new(Mutex::new(report.to_json()));
+        let state = Arc::new(Mutex::new(report.to_json().into()));
         print(&format!("http://{address}\n"))?;
         let shown = state.clone();
         let hosts = arguments.allowed_host;
@@ -44,12 +44,12 @@ pub(crate) async fn run(arguments: DashboardArguments) -> Result<(), Failure> {
 }
 
 /// Refreshes `state` periodically until the future is dropped.
-async fn refresh_state(observer: &mut Observer, mut report: Report, state: &Mutex<String>) {
+async fn refresh_state(observer: &mut Observer, mut report: Report, state: &Mutex<Bytes>) {
     loop {
         observer.sleep(INTERVAL).await;
         let earlier = std::mem::replace(&mut report, observer.observe().await);
         report.retain_failed(earlier);
-        *state.lock().ignore_poison() = report.to_json();
+        *state.lock().ignore_poison() = report.to_json().into();
     }
 }
 
@@ -74,13 +74,13 @@ pub(crate) fn parse_host(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn answer(target: Target<'_>, allowed_hosts: &[String], state: &Mutex<String>) -> Answer {
+fn answer(target: Target<'_>, allowed_hosts: &[String], state: &Mutex<Bytes>) -> Answer {
     if !target.host.is_some_and(|it| is_allowed(it, allowed_hosts)) {
         let reason = "host not allowed; use an IP address or localhost, or pass --allowed-host";
         return Answer::plain(StatusCode::FORBIDDEN, reason);
     }
     let (kind, text) = match target.path {
-        "/" => ("text/html; charset=utf-8", PAGE.to_owned()),
+        "/" => ("text/html; charset=utf-8", PAGE.into()),
         "/state" => {
             let state = state.lock().ignore_poison();
             ("application/json", state.clone())
