@@ -122,8 +122,13 @@ fn a_host_that_cannot_decode_a_key_is_not_ready() {
         map.insert(1, 1).await.unwrap();
         for _ in 0..2 {
             shop.sleep(15).await;
-            let reason = shop.node("shop-2").metrics().read().not_ready().unwrap();
-            assert!(reason.contains(ACME) && reason.contains("key"), "{reason}");
+            let metrics = shop.node("shop-2").metrics().read();
+            // The decoder's error quotes the key, so only the node itself has it.
+            let public = metrics.not_ready().unwrap();
+            assert!(public.contains(ACME) && !public.contains("`1`"), "{public}");
+            let group = metrics.groups.iter().find(|it| it.name == ACME).unwrap();
+            let cause = group.status.stopped.as_ref().unwrap().to_string();
+            assert!(cause.contains("key") && cause.contains("`1`"), "{cause}");
             shop.pods.evict("shop-2", seconds(1)).await;
         }
     });
