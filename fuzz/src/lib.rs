@@ -13,6 +13,7 @@ pub mod catalog_merge;
 pub mod collections;
 pub mod control_messages;
 pub mod hostile_member;
+pub mod inner_messages;
 pub mod overlay;
 pub mod raft;
 pub mod registrations;
@@ -44,7 +45,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     Target {
         name: "bonds",
         body: bonds::run,
@@ -74,6 +75,11 @@ pub const TARGETS: [Target; 14] = [
         name: "hostile_member",
         body: hostile_member::run,
         seeds: hostile_member::seeds,
+    },
+    Target {
+        name: "inner_messages",
+        body: inner_messages::run,
+        seeds: inner_messages::seeds,
     },
     Target {
         name: "overlay",

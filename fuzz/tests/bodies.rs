@@ -4,8 +4,8 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_fuzz::{
     Body, Seed, TARGETS, bonds, calls, catalog_merge, collections, control_messages,
-    hostile_member, overlay, raft, registrations, storage_recovery, stored_files, ticket_parse,
-    value_decode, wire_decode,
+    hostile_member, inner_messages, overlay, raft, registrations, storage_recovery, stored_files,
+    ticket_parse, value_decode, wire_decode,
 };
 
 /// The number of iterations for decoder targets, which take microseconds per input. Each iteration
@@ -82,6 +82,11 @@ fn storage_recovery_passes_random_inputs() {
 #[test]
 fn control_messages_passes_random_inputs() {
     run_random(control_messages::run, &control_messages::seeds(), DECODED);
+}
+
+#[test]
+fn inner_messages_passes_random_inputs() {
+    run_random(inner_messages::run, &inner_messages::seeds(), SCRIPTS);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
-use smalti_base::wire;
+use smalti_base::wire::{self, bounded_list};
 use smalti_core::discovery::PeerAddr;
 use smalti_core::runtime::{BoxFuture, DhtKeys, LocalDiscovery, Presence};
 use tokio::runtime::Handle;
@@ -60,6 +60,7 @@ const DISCOVERY_DELAY: Duration = Duration::from_secs(8);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listing {
     peer: PeerId,
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
     addresses: Vec<SocketAddr>,
     /// The time of publication, in seconds since the Unix epoch.
     at: u64,
@@ -314,7 +315,8 @@ impl SlotClient {
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let mut sealed = sealed.to_vec();
         let opened = self.sealing.open_in_place(nonce, Aad::empty(), &mut sealed);
-        wire::decode(opened.ok()?).ok()
+        let listings = wire::decode::<bounded_list::BoundedVec<_, LISTINGS_MAX>>(opened.ok()?);
+        Some(listings.ok()?.0)
     }
 }
 

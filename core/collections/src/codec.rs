@@ -12,6 +12,7 @@ use smalti_base::value::{DecodeError, EncodeError};
 use smalti_base::wire;
 use smalti_consensus::RestoreError;
 
+use super::command::COMMAND_ITEMS_MAX;
 use super::keys::ReferenceKeys;
 use super::machine::Bugs;
 use super::operations::BatchSummary;
@@ -106,6 +107,22 @@ impl Encoder {
         Ok(())
     }
 
+    /// Records further [items](COMMAND_ITEMS_MAX) of a batch, and fails if there are too many.
+    pub(super) fn count_items(&mut self, count: usize) -> Result<(), ElementEncodeError> {
+        let Some(batch) = &mut self.batch else {
+            return Ok(());
+        };
+        batch.items = batch.items.saturating_add(count);
+        if batch.items > COMMAND_ITEMS_MAX {
+            let reason = format!(
+                "the write exceeds the maximum of {COMMAND_ITEMS_MAX} operations and elements; \
+                 split it"
+            );
+            return Err(EncodeError::custom(reason).into());
+        }
+        Ok(())
+    }
+
     /// Records whether the operation that is being encoded adds no data.
     pub(super) const fn count_removal(&mut self, is_removal: bool) {
         if let Some(batch) = &mut self.batch {
@@ -147,6 +164,10 @@ pub struct Decoder<'a> {
     pub(super) reference_keys: ReferenceKeys,
     /// The reason why the local type has rejected a value, if it has.
     pub(super) undecodable: Option<DecodeError>,
+    /// Whether such a value ends the decoding, so that no error is retained for each value.
+    pub(super) stops_at_undecodable: bool,
+    /// The number of [items](COMMAND_ITEMS_MAX) so far.
+    pub(super) items: usize,
     /// The number of expected values so far.
     pub(super) conditions: usize,
     pub(super) bugs: Bugs,
@@ -159,6 +180,17 @@ impl<'a> Decoder<'a> {
             rest: input,
             ..Self::default()
         }
+    }
+
+    /// Records further items before they are decoded, and fails if there are too many.
+    pub(super) const fn count_items(&mut self, count: usize) -> Result<(), ElementDecodeError> {
+        self.items = self.items.saturating_add(count);
+        if self.items > COMMAND_ITEMS_MAX {
+            return Err(ElementDecodeError::Malformed(
+                "the command has too many operations and elements",
+            ));
+        }
+        Ok(())
     }
 
     /// Decodes the next value, which must not contain elements.
@@ -274,6 +306,7 @@ impl<T: Decode> Decode for Bound<T> {
 
 impl<T: Encode> Encode for Vec<T> {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_items(self.len())?;
         put(&self.len(), to)?;
         self.iter().try_for_each(|element| element.encode(to))
     }
@@ -284,8 +317,8 @@ impl<T: Decode> Decode for Vec<T> {
 
     fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
         let len: usize = from.next()?;
+        from.count_items(len)?;
         let mut elements = Self::with_capacity(len.min(PREALLOCATION_MAX));
-        // Each element consumes at least one byte, so the input size bounds this loop.
         for _ in 0..len {
             elements.push(T::decode(from, types)?);
         }

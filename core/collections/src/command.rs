@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
-use smalti_base::wire;
+use smalti_base::wire::{self, bounded_list};
 use smalti_consensus::COMMAND_LEN_MAX;
 
 use super::collection::{OutOfBounds, Reply};
@@ -13,6 +13,12 @@ use super::collection::{OutOfBounds, Reply};
 /// Without a limit, a short command could request a large value so many times that the reply
 /// exhausts the memory of every member.
 pub const RESULTS_LEN_MAX: usize = COMMAND_LEN_MAX;
+
+/// The maximum number of items in a command. Each operation is an item, and so is each element of a
+/// list in an operation.
+///
+/// An item can take one byte, so the size of a command does not bound the memory for decoding it.
+pub const COMMAND_ITEMS_MAX: usize = 1 << 18;
 
 /// The usual size in bytes of an encoded [`Command`] without its operations.
 const HEADER_LEN: usize = 8;
@@ -26,6 +32,7 @@ pub struct Command<'a> {
     /// and the writer has not decoded any key of the collection yet.
     pub unverified_keys: Option<Digest>,
     /// The expected values, in the order of their operations.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, COMMAND_ITEMS_MAX>")]
     pub conditions: Vec<Condition>,
     /// Whether the operations only remove elements or maintain leases, which a full disk permits.
     pub adds_no_data: bool,
@@ -88,6 +95,7 @@ pub struct Response {
     pub outcome: Outcome,
     /// The index of each condition with a reported mismatch, and the stored bytes. If there are
     /// any, the command has changed nothing.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, COMMAND_ITEMS_MAX>")]
     pub mismatches: Vec<(usize, Bytes)>,
 }
 
@@ -104,7 +112,7 @@ impl From<Outcome> for Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// All operations were applied, with these results.
-    Applied(Vec<Reply>),
+    Applied(#[serde(deserialize_with = "bounded_list::vec::<_, _, COMMAND_ITEMS_MAX>")] Vec<Reply>),
     /// An index was out of bounds. Nothing was applied.
     OutOfBounds(OutOfBounds),
     /// The writer must first check the mismatches or the reference keys. Nothing was applied.

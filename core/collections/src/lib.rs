@@ -55,7 +55,7 @@ mod watches;
 
 pub use codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 pub use collection::{Collection, Key, OutOfBounds, Reply, Value};
-pub use command::{Command, Outcome, RESULTS_LEN_MAX, Response};
+pub use command::{COMMAND_ITEMS_MAX, Command, Outcome, RESULTS_LEN_MAX, Response};
 pub use contents::{
     AnyChange, AnyEntry, Contents, Inserted, MapChange, MapOperation, QueueChange, QueueOperation,
     SetChange, VecChange, VecOperation,

@@ -31,6 +31,8 @@ pub(crate) struct BatchSummary {
     pub(crate) has_pops: bool,
     /// Whether only the result says if an operation has had an effect.
     pub(crate) has_conditions: bool,
+    /// The number of [items](crate::COMMAND_ITEMS_MAX).
+    pub(crate) items: usize,
     /// The number of operations that add no data.
     pub(crate) removals: u32,
     pub(crate) expectations: Vec<Expectation>,
@@ -111,7 +113,8 @@ impl Operations {
             bytes: std::mem::take(&mut self.encoded),
             batch: Some(std::mem::take(&mut self.summary)),
         };
-        if let Err(error) = operation.encode(&mut encoder) {
+        let counted = encoder.count_items(1);
+        if let Err(error) = counted.and_then(|()| operation.encode(&mut encoder)) {
             self.error.get_or_insert(error);
         }
         self.encoded = encoder.bytes;

@@ -5,21 +5,40 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::value::DecodeError;
+use smalti_base::wire::bounded_list::{self, BoundedVec};
 use smalti_consensus::Version;
 
 use crate::codec::{Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use crate::contents::{self, ContentsKind};
 use crate::element::KeyType;
 use crate::keys::compare;
-use crate::leases::{ClaimId, LeaseTable};
+use crate::leases::{ClaimId, LeaseTable, WAITING_CLAIMS_MAX};
 use crate::sessions::SessionId;
 use crate::value::{ValueType, encoding};
 use crate::{
-    AnyChange, AnyValue, ChangeKind, Command, Contents, KeyRange, MapChange, QueueChange, Row,
-    UndecodableValue, VecChange,
+    AnyChange, AnyValue, COMMAND_ITEMS_MAX, ChangeKind, Command, Contents, FrozenContents,
+    KeyRange, MapChange, QueueChange, Row, UndecodableValue, VecChange,
 };
+
+/// The maximum number of keys in a [`CollectionQuery::Key`].
+pub const KEY_CANDIDATES_MAX: usize = 8;
+
+/// The size of the rows in bytes at which a part of a result is full.
+pub const PART_BYTES: usize = 128 << 10;
+
+/// The size that each row counts for, in addition to its elements.
+pub const ROW_OVERHEAD: usize = 64;
+
+/// The number of rows at which a part of a result is certainly full.
+const PART_ROWS_MAX: usize = PART_BYTES / ROW_OVERHEAD;
+
+/// The maximum number of changes of one version that a watch of a client receives.
+pub const VERSION_CHANGES_MAX: usize = 65_536;
+
+/// The maximum number of changes in a part, whose last version is never split.
+const PART_CHANGES_MAX: usize = PART_ROWS_MAX + VERSION_CHANGES_MAX;
 
 /// A range of encoded keys.
 pub type EncodedRange = (Bound<Bytes>, Bound<Bytes>);
@@ -30,11 +49,14 @@ pub enum CollectionQuery {
     /// The number of elements in a range.
     Count(EncodedRange),
     /// The member's encoding of the first of these keys that it can decode.
-    Key(Vec<Bytes>),
+    Key(#[serde(deserialize_with = "bounded_list::vec::<_, _, KEY_CANDIDATES_MAX>")] Vec<Bytes>),
     /// The first elements in a range.
     Rows(RowQuery),
     /// Waits until one of these claims of a session holds its key.
-    Grants(SessionId, Vec<ClaimId>),
+    Grants(
+        SessionId,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, WAITING_CLAIMS_MAX>")] Vec<ClaimId>,
+    ),
 }
 
 /// A read of the first elements in a range.
@@ -78,11 +100,58 @@ pub enum CollectionReply {
     /// A key.
     Key(Bytes),
     /// The next elements.
-    Rows(Vec<Row>),
+    Rows(#[serde(deserialize_with = "bounded_list::vec::<_, _, PART_ROWS_MAX>")] Vec<Row>),
     /// The next versions of a watch, each with all of its changes.
-    Changes(Vec<(Version, Vec<Row>)>),
+    Changes(#[serde(deserialize_with = "decode_changes")] Vec<(Version, Vec<Row>)>),
     /// Claims that hold their keys, with their tokens.
-    Grants(Vec<(ClaimId, u64)>),
+    Grants(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, WAITING_CLAIMS_MAX>")]
+        Vec<(ClaimId, u64)>,
+    ),
+}
+
+fn decode_changes<'de, D>(from: D) -> Result<Vec<(Version, Vec<Row>)>, D::Error>
+where
+    D: Deserializer<'de>,
+{
+    let len = |(_, rows): &(Version, BoundedVec<Row, PART_CHANGES_MAX>)| rows.0.len();
+    let versions = bounded_list::nested(from, PART_CHANGES_MAX, len)?.into_iter();
+    Ok(versions.map(|(version, rows)| (version, rows.0)).collect())
+}
+
+/// Returns the first `limit` elements in `keys`.
+pub fn first_elements(
+    contents: &FrozenContents,
+    keys: KeyRange,
+    limit: u64,
+) -> impl Iterator<Item = AnyChange> + Send {
+    contents
+        .as_changes(keys)
+        .take(limit.try_into().unwrap_or(usize::MAX))
+}
+
+/// Returns the size in bytes that `row` counts for.
+#[must_use]
+pub fn size_of_row(row: &Row) -> usize {
+    let elements = [&row.key, &row.priority, &row.value].into_iter().flatten();
+    ROW_OVERHEAD + elements.map(Bytes::len).sum::<usize>()
+}
+
+/// Takes the rows for one part from `changes`.
+pub fn next_rows(
+    changes: &mut impl Iterator<Item = AnyChange>,
+    with_values: bool,
+) -> CollectionReply {
+    let mut rows = Vec::new();
+    let mut size = 0;
+    while size < PART_BYTES
+        && let Some(change) = changes.next()
+    {
+        let row = Row::of(&change, with_values);
+        size += size_of_row(&row);
+        rows.push(row);
+    }
+    CollectionReply::Rows(rows)
 }
 
 /// The element types of a collection, with which a node decodes what another one has sent.
@@ -125,30 +194,63 @@ impl ElementTypes {
     pub fn check(&self, command: &[u8]) -> Result<(), String> {
         let command = Command::decode(command).ok_or("the command is malformed")?;
         let mut from = Decoder::new(command.operations);
+        from.stops_at_undecodable = true;
         match (self.empty.check(&mut from), from.undecodable) {
+            (_, Some(error)) => Err(format!("the collection has another value type: {error}")),
+            (Err(ElementDecodeError::Malformed(reason)), _) if from.items > COMMAND_ITEMS_MAX => {
+                Err(reason.to_owned())
+            }
             (Err(ElementDecodeError::Malformed(_)), _) => {
                 Err("this kind of collection has no such operation".to_owned())
             }
             (Err(ElementDecodeError::IncompatibleKey(error)), _) => {
                 Err(format!("the collection has another key type: {error}"))
             }
-            (_, Some(error)) => Err(format!("the collection has another value type: {error}")),
             // The members reject keys that cannot be ordered.
             (Ok(()) | Err(ElementDecodeError::Unordered), None) => Ok(()),
         }
     }
 
-    /// Returns the local encoding of the first of `candidates` that is a key.
+    /// Answers `query` from `contents`, unless the query must wait or its result has several parts.
     ///
     /// # Errors
-    /// Returns why the first candidate is no key, if none is.
-    pub fn encode_key(&self, candidates: &[Bytes]) -> Result<Bytes, String> {
-        let keys = Vec::from_iter(candidates.iter().map(|bytes| (self.key.decode)(bytes)));
-        match keys.iter().find(|key| key.is_ok()).or(keys.first()) {
-            Some(Ok(key)) => encoding(key.element()).map_err(|error| error.to_string()),
-            Some(Err(error)) => Err(format!("the collection has another key type: {error}")),
-            None => Err("there is no key".to_owned()),
-        }
+    /// Fails if a key of the query does not have the key type.
+    pub fn short_answer(
+        &self,
+        contents: &FrozenContents,
+        query: &CollectionQuery,
+    ) -> Result<Option<CollectionReply>, String> {
+        Ok(match query {
+            CollectionQuery::Count(keys) => Some(CollectionReply::Count(
+                contents.count(self.keys(keys)?) as u64,
+            )),
+            CollectionQuery::Key(keys) => Some(CollectionReply::Key(self.encode_key(keys)?)),
+            CollectionQuery::Rows(RowQuery {
+                keys,
+                limit,
+                with_values,
+            }) => {
+                let mut changes = first_elements(contents, self.keys(keys)?, *limit);
+                let part = next_rows(&mut changes, *with_values);
+                changes.next().is_none().then_some(part)
+            }
+            CollectionQuery::Grants(session, claims) => {
+                let granted =
+                    |claim: &u64| Some((*claim, contents.leases()?.granted(*session, *claim)?));
+                let grants = Vec::from_iter(claims.iter().filter_map(granted));
+                (!grants.is_empty()).then_some(CollectionReply::Grants(grants))
+            }
+        })
+    }
+
+    /// Returns the local encoding of the first of `candidates` that is a key, or the reason why the
+    /// first candidate is no key.
+    fn encode_key(&self, candidates: &[Bytes]) -> Result<Bytes, String> {
+        let mut keys = candidates.iter().map(|bytes| (self.key.decode)(bytes));
+        let first = keys.next().ok_or("there is no key")?;
+        let key = first.or_else(|error| keys.find_map(Result::ok).ok_or(error));
+        let key = key.map_err(|error| format!("the collection has another key type: {error}"))?;
+        encoding(key.element()).map_err(|error| error.to_string())
     }
 
     /// Decodes a range.

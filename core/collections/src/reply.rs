@@ -9,8 +9,9 @@ use bytes::Bytes;
 use serde::Deserialize;
 use smalti_base::value::DecodeError;
 use smalti_base::wire;
+use smalti_base::wire::bounded_list::BoundedVec;
 
-use crate::{Inserted, Value, element};
+use crate::{COMMAND_ITEMS_MAX, Inserted, Value, element};
 
 /// The structure of a reply: its result type, with each element type `T` replaced by `Stored<T>`.
 pub trait Layout {
@@ -77,7 +78,8 @@ layouts! {
     [] bool => bool, |reply| take(reply);
     [] u64 => u64, |reply| take(reply);
     [] usize => usize, |reply| take(reply);
-    [] Vec<u64> => Vec<u64>, |reply| take(reply);
+    [] Vec<u64> => Vec<u64>,
+        |reply| take(reply).map(|BoundedVec::<_, COMMAND_ITEMS_MAX>(all)| all);
     [] Bytes => Bytes, |reply| take(reply).map(Bytes::copy_from_slice);
     [] WasPresent => bool, |reply| Ok(take::<Option<&[u8]>>(reply)?.is_some());
     [] WasAbsent => bool, |reply| Ok(!WasPresent::take(reply)?);

@@ -13,7 +13,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 /// The maximum number of sessions in one command.
-const EXPIRIES_MAX: usize = 1_024;
+pub(crate) const EXPIRIES_MAX: usize = 1_024;
 
 /// A random identifier, which a client never uses for a second session.
 pub type SessionId = u64;

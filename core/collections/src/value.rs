@@ -213,6 +213,9 @@ impl Decode for AnyValue {
         let value = value_type.0(from.next()?);
         if let Err(error) = value.decoded() {
             from.undecodable = Some(error.clone());
+            if from.stops_at_undecodable {
+                return Err(ElementDecodeError::Malformed("a value cannot be decoded"));
+            }
         }
         if mutant!(from.bugs, ValueEncodedAgain)
             && let Ok(Ok(bytes)) = value.decoded().map(encoding)

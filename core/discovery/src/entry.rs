@@ -144,10 +144,14 @@ pub struct PeerEntry {
 pub(super) struct Content {
     #[serde(deserialize_with = "bounded_list::vec::<_, _, ADDRESSES_MAX>")]
     pub(super) addresses: Vec<SocketAddr>,
+    #[serde(deserialize_with = "bounded_list::set::<_, _, TAGS_MAX>")]
     pub(super) tags: BTreeSet<Tag>,
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, STREAMS_MAX>")]
     pub(super) streams: BTreeMap<StreamId, StreamInfo>,
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, GROUPS_MAX>")]
     pub(super) groups: BTreeMap<GroupId, GroupInfo>,
     pub(super) name: Option<Arc<str>>,
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, EXTENSIONS_MAX>")]
     pub(super) extensions: BTreeMap<u16, Bytes>,
 }
 
@@ -671,6 +675,13 @@ mod tests {
         for (change, message) in cases {
             let (sign_error, verify_error) = error(change);
             assert!(sign_error.contains(message), "{sign_error} lacks {message}");
+            // The decoder rejects a long list before the entry is checked.
+            let is_list = message.ends_with("tags") || message.ends_with("extensions");
+            let message = if is_list {
+                "cannot be decoded"
+            } else {
+                message
+            };
             assert!(
                 verify_error.contains(message),
                 "{verify_error} lacks {message}"

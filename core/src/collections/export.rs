@@ -7,11 +7,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::wire;
-use smalti_collections::remote::{CollectionQuery, CollectionReply, ElementTypes, RowQuery};
-use smalti_collections::{
-    AnyChange, Collection, FrozenContents, KeyRange, Row, WatchId, WatchItem, WatcherId,
-    WatcherKind,
+use smalti_collections::remote::{
+    CollectionQuery, CollectionReply, ElementTypes, PART_BYTES, ROW_OVERHEAD, RowQuery,
+    VERSION_CHANGES_MAX, first_elements, next_rows, size_of_row,
 };
+use smalti_collections::{Collection, Row, WatchId, WatchItem, WatcherId, WatcherKind};
 use smalti_consensus::clients::MESSAGE_LEN_MAX;
 use smalti_consensus::clients::WindowGrowth;
 use smalti_consensus::{Version, VersionLimit};
@@ -24,14 +24,8 @@ use crate::groups::{
 };
 use crate::runtime::BoxFuture;
 
-/// The size of the rows in bytes at which a part of a result is full.
-const PART_BYTES: usize = 128 << 10;
-
 /// The size of the changes in bytes at which a result includes no further version.
 const CHANGES_BYTES: usize = 1 << 20;
-
-/// The size that each row counts for, in addition to its elements.
-const ROW_OVERHEAD: usize = 64;
 
 /// The kind of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,27 +138,7 @@ impl CollectionService {
         query: &CollectionQuery,
     ) -> Result<Option<(CollectionReply, Option<Version>)>, ServiceError> {
         let (contents, version) = self.shared()?.snapshot.current();
-        let reply = match query {
-            CollectionQuery::Count(keys) => Some(CollectionReply::Count(
-                contents.count(self.types.keys(keys)?) as u64,
-            )),
-            CollectionQuery::Key(keys) => Some(CollectionReply::Key(self.types.encode_key(keys)?)),
-            CollectionQuery::Rows(RowQuery {
-                keys,
-                limit,
-                with_values,
-            }) => {
-                let mut changes = limited(&contents, self.types.keys(keys)?, *limit);
-                let part = next_rows(&mut changes, *with_values);
-                changes.next().is_none().then_some(part)
-            }
-            CollectionQuery::Grants(session, claims) => {
-                let granted =
-                    |claim: &u64| Some((*claim, contents.leases()?.granted(*session, *claim)?));
-                let grants = Vec::from_iter(claims.iter().filter_map(granted));
-                (!grants.is_empty()).then_some(CollectionReply::Grants(grants))
-            }
-        };
+        let reply = self.types.short_answer(&contents, query)?;
         Ok(reply.map(|reply| (reply, version)))
     }
 
@@ -177,7 +151,7 @@ impl CollectionService {
         {
             let _turn = read.turn().await;
             let (contents, version) = self.shared()?.snapshot.current();
-            let mut changes = limited(&contents, self.types.keys(&keys)?, limit).peekable();
+            let mut changes = first_elements(&contents, self.types.keys(&keys)?, limit).peekable();
             while changes.peek().is_some() {
                 read.send(|| next_rows(&mut changes, with_values)).await?;
             }
@@ -190,6 +164,7 @@ impl CollectionService {
             if let Some((reply, version)) = self.short_answer(&query)? {
                 return read.send(|| reply).await.map(|()| version);
             }
+            read.check_may_wait()?;
             updated.await.map_err(|_| ServiceError::Unavailable)?;
         }
     }
@@ -197,35 +172,6 @@ impl CollectionService {
 
 fn encode(reply: &CollectionReply) -> Bytes {
     Bytes::from(wire::encode(reply).expect("numbers and byte strings can always be encoded"))
-}
-
-fn limited(
-    contents: &FrozenContents,
-    keys: KeyRange,
-    limit: u64,
-) -> impl Iterator<Item = AnyChange> + Send {
-    contents
-        .as_changes(keys)
-        .take(limit.try_into().unwrap_or(usize::MAX))
-}
-
-fn size_of_row(row: &Row) -> usize {
-    let elements = [&row.key, &row.priority, &row.value].into_iter().flatten();
-    ROW_OVERHEAD + elements.map(Bytes::len).sum::<usize>()
-}
-
-/// Takes the rows for one part from `changes`.
-fn next_rows(changes: &mut impl Iterator<Item = AnyChange>, with_values: bool) -> CollectionReply {
-    let mut rows = Vec::new();
-    let mut size = 0;
-    while size < PART_BYTES
-        && let Some(change) = changes.next()
-    {
-        let row = Row::of(&change, with_values);
-        size += size_of_row(&row);
-        rows.push(row);
-    }
-    CollectionReply::Rows(rows)
 }
 
 /// The watches of one client.
@@ -257,7 +203,8 @@ impl GatewayWatches {
             let rows = Vec::from_iter(changes.iter().map(|change| Row::of(change, true)));
             let len = rows.iter().map(size_of_row).sum::<usize>();
             // A version is never split, so one that fits in no part counts as missed.
-            if len + PART_BYTES > MESSAGE_LEN_MAX - ROW_OVERHEAD {
+            if len + PART_BYTES > MESSAGE_LEN_MAX - ROW_OVERHEAD || rows.len() > VERSION_CHANGES_MAX
+            {
                 break;
             }
             part.push((version, rows));

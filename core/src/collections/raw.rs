@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_collections::remote::{
-    CollectionQuery, CollectionReply, EncodedRange, EncodedWrite, RowQuery,
+    CollectionQuery, CollectionReply, EncodedRange, EncodedWrite, KEY_CANDIDATES_MAX, RowQuery,
 };
 use smalti_collections::reply::{Layout, WasPresent};
 use smalti_collections::{Operations, Row};
@@ -47,8 +47,13 @@ impl RawClient {
     /// other methods accept only keys in that encoding.
     ///
     /// # Errors
-    /// [`QueryError::Invalid`] if no candidate has the key type.
+    /// [`QueryError::Invalid`] if no candidate has the key type, or if there are more than 8.
     pub async fn key(&self, candidates: Vec<Bytes>) -> Result<Bytes, QueryError> {
+        if candidates.len() > KEY_CANDIDATES_MAX {
+            return Err(QueryError::Invalid(format!(
+                "the number of candidates exceeds the maximum of {KEY_CANDIDATES_MAX}"
+            )));
+        }
         match self
             .access
             .query(ReadMode::Weak, &CollectionQuery::Key(candidates))

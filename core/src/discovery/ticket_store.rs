@@ -242,7 +242,7 @@ pub(crate) async fn fetch(
     let mut link = connections.open::<TicketProtocol>(peer).await?;
     link.send(&TicketMessage::Request(class)).await?;
     match link.recv().await? {
-        Some(TicketMessage::Response(tickets)) if tickets.len() <= TICKETS_MAX => Ok(tickets),
+        Some(TicketMessage::Response(tickets)) => Ok(tickets),
         Some(_) | None => Err(LinkError::NoResponse { peer }),
     }
 }

@@ -10,6 +10,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_collections::leases::{
     ClaimId, Client, Event, Failure, LeaseOperation, LeaseRequest, Moment, Settings, UpdateReply,
+    WAITING_CLAIMS_MAX,
 };
 use smalti_collections::remote::{CollectionQuery, CollectionReply};
 use smalti_collections::sessions::SessionId;
@@ -372,6 +373,11 @@ impl LeaseDriver {
 
     fn handle(&mut self, input: Input) {
         match input {
+            Input::Acquire(_, _, reply) if self.requests.len() >= WAITING_CLAIMS_MAX => {
+                let cause =
+                    format!("this node has the maximum of {WAITING_CLAIMS_MAX} waiting requests");
+                let _ = reply.send(Err(failure(ErrorKind::LimitExceeded, cause)));
+            }
             Input::Acquire(request, len, reply) => {
                 self.requests.insert(request.id, reply);
                 self.client.acquire(request, len);

@@ -171,8 +171,9 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// are not reentrant, so a second request of the same node also waits.
     ///
     /// # Errors
-    /// Fails if the key or the value cannot be stored, or if the leases stop on this node. While
-    /// the group has no quorum, the request waits, and logs a warning after each command timeout.
+    /// Fails if the key or the value cannot be stored, if 65,536 requests of this node are already
+    /// waiting, or if the leases stop on this node. While the group has no quorum, the request
+    /// waits, and logs a warning after each command timeout.
     ///
     /// # Cancel safety
     /// If the future is dropped, the request leaves the queue.

@@ -12,9 +12,10 @@ use serde::de::DeserializeOwned;
 use smalti_base::Error;
 use smalti_base::id::{StoreId, UniqueId};
 use smalti_base::value;
+use smalti_base::wire::bounded_list::BoundedVec;
 use smalti_collections::log::{
-    Appended, Deduplication, IdHash, LogControl, LogRefusal, MessageKey, ProducerSequence,
-    StoredMessage, split_key,
+    Appended, Deduplication, IdHash, LogControl, LogRefusal, MessageKey, PRODUCERS_MAX,
+    ProducerSequence, StoredMessage, split_key,
 };
 
 use super::LogStats;
@@ -414,9 +415,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// # Ok(()) }
     /// ```
     pub async fn producers(&self) -> Result<BTreeMap<String, u64>, LogError> {
-        self.member
+        let producers: BoundedVec<_, PRODUCERS_MAX> = self
+            .member
             .query(ReadMode::Strong, &LogQuery::Producers)
-            .await
+            .await?;
+        Ok(BTreeMap::from_iter(producers.0))
     }
 
     /// Forgets the sequence numbers of `producer`, whose next message must then have the number 0.

@@ -271,7 +271,7 @@ impl LogAccess {
 
     /// Returns the message at `offset`, or the copy of a dead letter.
     pub(super) async fn message(&self, offset: u64) -> Result<StoredMessage, LogError> {
-        let query = LogQuery::Messages(vec![offset]);
+        let query = LogQuery::messages([offset]);
         let fetched: Result<_, FetchError> = match self.query(ReadMode::Weak, &query).await? {
             // The replica may not have applied the message yet.
             Err(FetchError::InvalidOffset { .. }) => self.query(ReadMode::Strong, &query).await?,

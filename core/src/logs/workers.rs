@@ -5,8 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
+use smalti_base::wire::bounded_list::BoundedVec;
 use smalti_collections::log::{
-    Claimant, ConsumerId, Queue, QueueName, WorkerClient, WorkerCommand, WorkerFailure, WorkerReply,
+    Claimant, ConsumerId, QUEUES_MAX, Queue, QueueName, WorkerClient, WorkerCommand, WorkerFailure,
+    WorkerReply,
 };
 use smalti_collections::sessions::Moment;
 use tokio::sync::Notify;
@@ -228,8 +230,11 @@ impl WorkersDriver {
             self.available = watched.clone().map(|(claimant, queues)| {
                 let log = log.clone();
                 let query = LogQuery::Available(claimant, queues);
-                Box::pin(async move { log.persist(|| log.query(ReadMode::Wait, &query)).await })
-                    as _
+                Box::pin(async move {
+                    let found: BoundedVec<_, QUEUES_MAX> =
+                        log.persist(|| log.query(ReadMode::Wait, &query)).await?;
+                    Ok(found.0)
+                }) as _
             });
             self.watched = watched;
         }

@@ -134,9 +134,9 @@ impl<K: ContentsKind> Contents for K {
         changes: &mut ChangeCollector<AnyChange>,
         last_complete: &mut Option<Arc<dyn Contents>>,
     ) -> Result<Response, ElementDecodeError> {
-        // Each operation consumes at least one byte, so the input size bounds this loop.
         let mut operations = Vec::new();
         while !from.rest.is_empty() {
+            from.count_items(1)?;
             operations.push(K::Operation::decode(from, self.types().0)?);
         }
         if operations.len() != command.count as usize || from.conditions != command.conditions.len()
@@ -175,6 +175,7 @@ impl<K: ContentsKind> Contents for K {
 
     fn check(&self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError> {
         while !from.rest.is_empty() {
+            from.count_items(1)?;
             K::Operation::decode(from, self.types().0)?;
         }
         Ok(())

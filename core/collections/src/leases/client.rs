@@ -9,13 +9,13 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Generation;
 
-use super::table::{ClaimId, Header, LeaseOperation, LeaseRequest, Update, UpdateReply};
+use super::table::{
+    ClaimId, Header, LeaseOperation, LeaseRequest, RELEASES_MAX, Update, UpdateReply,
+};
 use crate::sessions::{Moment, SessionId, SessionKeeper};
 
 /// The maximum size of the requests in one command, in bytes, unless there is only one.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// The maximum number of releases in one command. Each takes at most 10 bytes.
-const RELEASES_MAX: usize = 16_384;
 
 /// The settings of a [`Client`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
+use smalti_base::wire::bounded_list::BoundedVec;
 
 use super::table::{Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Update};
 use crate::caller::CommandCaller;
@@ -14,7 +15,7 @@ use crate::command::OperationFailure;
 use crate::contents::ContentsKind;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
-use crate::sessions::{Session, SessionId};
+use crate::sessions::{EXPIRIES_MAX, Session, SessionId};
 use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 
@@ -65,7 +66,7 @@ impl Decode for LeaseOperation {
                 header: from.next()?,
                 requests: field(from, types)?,
             })),
-            1 => Ok(Self::Expire(from.next()?)),
+            1 => Ok(Self::Expire(from.next::<BoundedVec<_, EXPIRIES_MAX>>()?.0)),
             2 => Ok(Self::SetValue(
                 from.next()?,
                 from.next()?,

@@ -23,4 +23,7 @@ mod tests;
 
 pub use crate::sessions::Moment;
 pub use client::{Client, Event, Failure, Settings};
-pub use table::{ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply};
+pub use table::{
+    ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply,
+    WAITING_CLAIMS_MAX,
+};

@@ -9,6 +9,7 @@ use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
+use smalti_base::wire::bounded_list;
 
 use crate::contents::Probe;
 use crate::element::{AnyKey, KeyType};
@@ -19,6 +20,12 @@ use crate::{AnyChange, QueueChange};
 
 /// The upper limit of an update's `min_token`. It leaves enough higher tokens for any workload.
 const MIN_TOKEN_MAX: u64 = 1 << 63;
+
+/// The maximum number of releases in one command. Each takes at most 10 bytes.
+pub(super) const RELEASES_MAX: usize = 16_384;
+
+/// The maximum number of a node's requests that wait for a key of one table.
+pub const WAITING_CLAIMS_MAX: usize = 65_536;
 
 /// Identifies a claim among those of one node.
 pub type ClaimId = u64;
@@ -55,6 +62,7 @@ pub(super) struct Header {
     /// A lower bound for all tokens that are assigned from now on. It keeps tokens increasing even
     /// if the table has been lost.
     pub(super) min_token: u64,
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, RELEASES_MAX>")]
     pub(super) releases: Vec<ClaimId>,
 }
 

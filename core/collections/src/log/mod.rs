@@ -16,8 +16,9 @@ mod tests;
 mod workers;
 
 pub use self::commands::{
-    Claimant, Claimed, ConsumerId, ConsumerSettings, Grant, LogControl, LogRefusal, NAME_LEN_MAX,
-    Queue, QueueName, StoredMessage, WorkerCommand, WorkerReply, to_reason,
+    BATCH_MAX, Claimant, Claimed, ConsumerId, ConsumerSettings, Grant, LogControl, LogRefusal,
+    NAME_LEN_MAX, PRODUCERS_MAX, QUEUES_MAX, Queue, QueueName, StoredMessage, WorkerCommand,
+    WorkerReply, to_reason,
 };
 pub use self::ids::IdHash;
 pub use self::keys::{KEY_LEN_MAX, MessageKey, key_prefix, split_key};

@@ -7,7 +7,7 @@ mod keys;
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
-use smalti_base::{Mutant, MutantTest, assert_noticed};
+use smalti_base::{Mutant, MutantTest, assert_noticed, wire};
 use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Effects, Index, Retention, Term};
 
 use super::*;
@@ -33,6 +33,11 @@ struct TestLog {
 
 fn context(effects: &Effects) -> ApplyContext<'_> {
     effects.context(Index(1), Term(1))
+}
+
+/// Returns `message` as its receiver decodes it, which checks the lengths of its lists.
+fn transcoded<T: serde::Serialize + serde::de::DeserializeOwned>(message: &T) -> T {
+    wire::decode(&wire::encode(message).unwrap()).unwrap()
 }
 
 impl TestLog {
@@ -115,11 +120,11 @@ impl TestLog {
             let available = available(self);
             self.nodes[node].observe((group, queue), available);
         }
-        let command = self.nodes[node].poll_command(now)?;
-        Some(
-            self.state
-                .work(&self.config, command, context(&self.effects)),
-        )
+        let command = transcoded(&self.nodes[node].poll_command(now)?);
+        let reply = self
+            .state
+            .work(&self.config, command, context(&self.effects));
+        Some(transcoded(&reply))
     }
 
     fn settle(&mut self) {
@@ -591,7 +596,7 @@ fn the_copy_of_the_largest_message_fits_into_a_command(mut log: TestLog) {
     let event = Bytes::from(vec![0; lengths.find(is_accepted).unwrap()]);
     let timestamp = WallTime::from_micros(u64::MAX);
     let copy = LogControl::Store(vec![(u64::MAX, StoredMessage { event, timestamp })]);
-    let command = smalti_base::wire::encode(&("n".repeat(NAME_LEN_MAX), copy)).unwrap();
+    let command = wire::encode(&("n".repeat(NAME_LEN_MAX), copy)).unwrap();
     assert!(
         command.len() < COMMAND_LEN_MAX,
         "the copy fits into a command"
@@ -806,4 +811,45 @@ fn all_rules_hold() {
 #[test]
 fn deliberate_bugs_are_detected() {
     assert_noticed(&RULES, |mutant| TestLog::new(Some(mutant)));
+}
+
+#[test]
+fn a_node_splits_the_return_of_many_messages() {
+    let mut log = TestLog::new(None);
+    let count = 3 * BATCH_MAX;
+    log.configure(ConsumerSettings {
+        max_pending: Some(count as u32),
+        ..ConsumerSettings::default()
+    });
+    log.append(&".".repeat(count));
+    let workers = [0; 3].map(|node| log.join(node));
+    for (node, id) in workers {
+        log.nodes[node].request(id, u32::MAX);
+    }
+    log.settle();
+    assert_eq!(log.status().pending, count as u64);
+    for (node, id) in workers {
+        log.nodes[node].stop(log.now, id);
+    }
+    log.settle();
+    let other = log.join(1);
+    for _ in workers {
+        assert_eq!(log.recv(other, u32::MAX).len(), BATCH_MAX);
+    }
+}
+
+#[test]
+fn a_node_with_many_deleted_consumer_groups_watches_a_part_of_them() {
+    let mut log = TestLog::new(None);
+    let ids = (0..=QUEUES_MAX).map(|it| log.nodes[0].add(it.to_string().into(), Queue::Messages));
+    let ids = Vec::from_iter(ids);
+    ids.iter().for_each(|id| log.nodes[0].request(*id, 1));
+    assert_eq!(log.nodes[0].watched().len(), QUEUES_MAX);
+    log.settle();
+    for id in ids {
+        assert_eq!(
+            log.nodes[0].granted(log.now, id),
+            Err(WorkerFailure::UnknownGroup)
+        );
+    }
 }

@@ -4,7 +4,7 @@
 //! [session](crate::sessions), returns deliveries and claims messages for all waiting consumers.
 //! Acknowledgements and retries do not pass through the client.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
@@ -13,8 +13,9 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::Config;
 
 use super::commands::{
-    ClaimRequest, Claimant, Claimed, ConsumerId, Grant, Queue, QueueName, Release, UpdateId,
-    WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate, to_reason,
+    BATCH_MAX, CLAIMS_MAX, ClaimRequest, Claimant, Claimed, ConsumerId, Grant, QUEUES_MAX, Queue,
+    QueueName, Release, UpdateId, WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate,
+    to_reason,
 };
 use crate::sessions::{Moment, Renewal, SessionKeeper};
 
@@ -26,9 +27,6 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 /// A loop that cancels `recv` on each tick would otherwise never receive a message. An application
 /// that drops its consumer and then shuts down would otherwise be charged an attempt.
 const GRACE: Duration = Duration::from_millis(250);
-
-/// The maximum number of messages that one command claims, which bounds the size of its reply.
-const CLAIMS_MAX: u32 = 8_192;
 
 /// A message that a consumer has claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,8 +164,10 @@ impl<E: Clone> WorkerClient<E> {
         self.counter
     }
 
-    /// Records that the application waits for up to `limit` messages.
+    /// Records that the application waits for up to `limit` messages, which is clamped to between 1
+    /// and [`BATCH_MAX`].
     pub fn request(&mut self, id: ConsumerId, limit: u32) {
+        let limit = limit.clamp(1, BATCH_MAX as u32);
         self.counter += 1;
         if let Some(consumer) = self.consumers.get_mut(&id) {
             let position = consumer
@@ -357,7 +357,7 @@ impl<E: Clone> WorkerClient<E> {
             *largest = it.wanted.map_or(0, |(limit, _)| limit).max(*largest);
         }
         queues.retain(|queue, _| !self.available.contains_key(queue));
-        queues
+        queues.into_iter().take(QUEUES_MAX).collect()
     }
 
     /// Records the number of messages that a replica has [shown](super::LogState::available) for a
@@ -400,11 +400,12 @@ impl<E: Clone> WorkerClient<E> {
         let consumers = self.consumers.values();
         let waiting =
             consumers.filter(|it| it.wanted.is_some() || now.monotonic < it.between_jobs_until);
+        let waits_in = BTreeSet::from_iter(waiting.map(|it| (it.group.clone(), it.queue)));
         let update = WorkerUpdate {
             renewal,
-            releases: std::mem::take(&mut self.releases),
+            releases: self.next_releases(),
             requests,
-            waits_in: waiting.map(|it| (it.group.clone(), it.queue)).collect(),
+            waits_in: waits_in.into_iter().take(QUEUES_MAX).collect(),
         };
         self.available.clear();
         self.in_flight = Some((now, update.clone()));
@@ -542,6 +543,17 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
+    /// Takes the oldest releases that fit into one command.
+    fn next_releases(&mut self) -> Vec<Release> {
+        let mut total = 0;
+        let fitting = self.releases.iter().take_while(|release| {
+            total += release.weight();
+            total <= CLAIMS_MAX
+        });
+        let count = fitting.count();
+        self.releases.drain(..count).collect()
+    }
+
     /// Returns the requests of the consumers that have waited longest. Claiming is a write, so
     /// together they request no more messages than a replica has shown.
     fn next_requests(&self) -> Vec<ClaimRequest> {
@@ -564,7 +576,7 @@ impl<E: Clone> WorkerClient<E> {
             }
             let limit = consumer.wanted.map_or(0, |(limit, _)| limit);
             *requested += u64::from(limit);
-            total += limit;
+            total += limit as usize;
             let consumer = *id;
             requests.push(ClaimRequest {
                 consumer,

@@ -48,7 +48,7 @@ pub(crate) use self::driver::jobs::ComputeWork;
 pub use self::driver::jobs::{Computation, Computed, Job, JobId, JobResult, Replaced};
 pub use self::driver::status::{Identity, MemberFlags, MemberOptions, Redundancy, Role, Status};
 pub(crate) use self::entries::capabilities::Capabilities;
-pub(crate) use self::entries::commands::CommandKind;
+pub(crate) use self::entries::commands::{BATCH_COUNT_MAX, CommandKind};
 pub use self::entries::commands::{COMMAND_LEN_MAX, Commands, CommandsBuilder, CommandsIter};
 pub(crate) use self::entries::configuration::is_majority;
 pub use self::entries::configuration::{Configuration, VoterChange};
@@ -64,13 +64,14 @@ pub use self::entries::restoring::{RestoreOutcome, RestoreStep};
 pub use self::entries::retention::Retention;
 pub use self::entries::rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
 pub(crate) use self::events::*;
+pub(crate) use self::messages::protocol::BATCHES_MAX;
 pub use self::messages::protocol::{
     Append, AppendOutcome, AppendReply, ClockReport, Envelope, EventsReply, ForceReason, Hello,
     Intent, Merge, Message, Priority, ProbeMessage, RecoveryPromise, ReplicaDigest,
     VersionAnnouncement, Vote, VoteRequest,
 };
 pub(crate) use self::messages::surviving_state::NAMED_MAX;
-pub use self::messages::surviving_state::{QuorumLoss, SurvivingLog, SurvivingState};
+pub use self::messages::surviving_state::{MEMBERS_MAX, QuorumLoss, SurvivingLog, SurvivingState};
 pub(crate) use self::storage::chunk::chunk_digest;
 pub use self::storage::chunk::{Chunk, ChunkHandle, ChunkReader, InstallError};
 pub use self::storage::error::{RestoreError, StorageError};

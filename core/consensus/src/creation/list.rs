@@ -2,17 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::wire::bounded_list::{self, BoundedVec};
+
+/// The maximum number of addresses of one IP family that are used for a name.
+pub(super) const ADDRESSES_MAX: usize = 32;
+
+/// The maximum number of seats of a list. A node's configuration has at most 64 entries.
+pub(super) const SEATS_MAX: usize = 64 * ADDRESSES_MAX;
 
 /// The entries of a bootstrap list. A *seat* stands for one node. A DNS name has one seat per
 /// address, and any other entry has a single seat. An empty list has no quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BootstrapList {
+    #[serde(deserialize_with = "decode_entries")]
     pub(super) entries: Vec<Vec<Seat>>,
     /// Whether the node has lost its only bootstrap peer, and the entries are the highest-ranked
     /// reachable nodes instead.
     pub(super) is_fallback: bool,
+}
+
+fn decode_entries<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Vec<Seat>>, D::Error> {
+    let len = |seats: &BoundedVec<Seat, ADDRESSES_MAX>| seats.0.len();
+    let entries = bounded_list::nested(from, SEATS_MAX, len)?;
+    Ok(entries.into_iter().map(|seats| seats.0).collect())
 }
 
 /// One node of a list.

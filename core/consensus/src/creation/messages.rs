@@ -7,10 +7,17 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
+use smalti_base::wire::bounded_list;
 
 use super::list::BootstrapList;
-use super::proof::{Credential, Tombstones};
+use super::proof::{Credential, GENERATIONS_MAX, Tombstones};
 use crate::{Claim, Deletions, Generation, Storage};
+
+/// The number of rows at which a part of the table is full. Each group counts as several rows.
+pub(super) const PART_ROWS_MAX: usize = 64;
+
+/// The maximum number of members that an obstacle names.
+pub(super) const NAMED_MAX: usize = 8;
 
 /// A message from a client to a registrar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +89,10 @@ pub(super) enum ToClient {
     /// Sent after each statement and after each change.
     View(GroupId, Box<View>),
     /// A part of the table.
-    Table(Vec<(GroupId, Export)>),
+    Table(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, PART_ROWS_MAX>")]
+        Vec<(GroupId, Export)>,
+    ),
     /// Ends the table.
     TableEnd {
         /// Whether the registrar was serving when it sent the table.
@@ -137,7 +147,9 @@ pub(super) enum Obstacle {
     Registered {
         is_durable: bool,
         epoch: u32,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, GENERATIONS_MAX>")]
         generations: Vec<Generation>,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, NAMED_MAX>")]
         members: Vec<PeerId>,
     },
     Attempt(PeerId),
@@ -154,6 +166,7 @@ pub(super) struct Export {
     pub(super) name: String,
     pub(super) tombstones: Tombstones,
     /// Each row with its node and the time since the last message from that node.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, PART_ROWS_MAX>")]
     pub(super) rows: Vec<(PeerId, Row, Duration)>,
 }
 

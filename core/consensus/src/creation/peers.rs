@@ -10,15 +10,13 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HostAddr;
 
 use super::io::{Config, Eligibility, ListEntry, Output, Ranking};
-use super::list::{BootstrapList, Seat};
+use super::list::{ADDRESSES_MAX, BootstrapList, Seat};
 use super::messages::{LastIds, RegistrarRequest, RegistrarStatus, ToRegistrar};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(500), Duration::from_secs(3));
 /// The interval between lookups of a name whose addresses all answer.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of addresses of one IP family that are used for a name.
-const ADDRESSES_MAX: usize = 32;
 /// The maximum number of registrars, including those on the lists of other registrars.
 const LINKS_MAX: usize = 128;
 /// The number of ranked nodes that act as the bootstrap peers of a node that has no bootstrap list

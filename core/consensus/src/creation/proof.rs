@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature};
-use smalti_base::wire;
+use smalti_base::wire::{self, bounded_list};
 
 use crate::keys::{GroupKey, PublicKey, WriteAccess};
 use crate::stored::Stored;
@@ -98,7 +98,10 @@ impl Tombstone {
 /// The tombstones of a group's most recent deletions. Clones share them, because a registrar clones
 /// its table for each save.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Tombstones(pub(super) Arc<[Tombstone]>);
+pub(super) struct Tombstones(
+    #[serde(deserialize_with = "bounded_list::shared::<_, _, { Tombstones::MAX }>")]
+    pub(super)  Arc<[Tombstone]>,
+);
 
 impl Tombstones {
     const MAX: usize = 8;

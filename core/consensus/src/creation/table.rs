@@ -7,13 +7,10 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::io::Config;
-use super::messages::{DurableRegistration, Export, Obstacle, Row};
+use super::messages::{DurableRegistration, Export, NAMED_MAX, Obstacle, Row};
 use super::proof::{GENERATIONS_MAX, Tombstones};
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
 use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
-
-/// The maximum number of members that an obstacle names.
-const NAMED_MAX: usize = 8;
 
 /// A past moment, which may precede the start of this node's clock.
 #[derive(Clone, Copy, Debug)]

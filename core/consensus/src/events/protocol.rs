@@ -6,9 +6,14 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::time::WallTime;
+use smalti_base::wire::bounded_list;
 
 use crate::clients::GatewayRefusal;
 use crate::{EventBatch, EventDigest, EventPosition};
+
+/// The maximum number of selected events in a reply. A reply covers a fragment of 32 KiB and one
+/// further batch of about 64 KiB, in which each event has a prefix of four bytes.
+const SELECTED_MAX: usize = 32_768;
 
 /// The events that a [filter](crate::clients::KeyFilter) has selected from consecutive offsets of
 /// one epoch.
@@ -23,6 +28,7 @@ pub struct FilteredEvents {
     /// The running digest after the scanned events.
     pub after: EventDigest,
     /// The selected events, in order.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, SELECTED_MAX>")]
     pub selected: Vec<SelectedEvent>,
 }
 

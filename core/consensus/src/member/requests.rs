@@ -26,7 +26,8 @@ const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// Sends `batches` to the leader. A large batch ends its message, so that the leader can replicate
 /// the batch while the next one is in transit.
 fn forward(ctx: &mut Context, leader: Member, batches: &[Batch]) {
-    for batches in batches.split_inclusive(|batch| batch.commands.len_bytes() >= BULK_BYTES) {
+    let runs = batches.split_inclusive(|batch| batch.commands.len_bytes() >= BULK_BYTES);
+    for batches in runs.flat_map(|run| run.chunks(crate::BATCHES_MAX)) {
         let batches = batches.to_vec();
         ctx.send_to(leader, Message::Forward { batches });
     }

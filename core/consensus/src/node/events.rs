@@ -291,8 +291,9 @@ impl LocalEvents {
         ctx: &mut Context,
         peer: PeerId,
         range: EventRange,
-        batches: Vec<EventBatch>,
+        mut batches: Vec<EventBatch>,
     ) {
+        batches.truncate(crate::BATCHES_MAX);
         // After a read error, the request times out and the peer tries another source. The error
         // may be transient. If it counted as damage, an operator could declare intact events lost.
         if !batches.is_empty() {

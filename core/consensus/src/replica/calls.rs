@@ -18,8 +18,8 @@ use smalti_base::time::Instant;
 use super::apply::Applied;
 use super::sessions::Sessions;
 use crate::{
-    Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Index, Member, Outcome,
-    Outputs, Rejection, Sequence, SessionId, SessionOwner, Term, Version,
+    BATCH_COUNT_MAX, Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Index,
+    Member, Outcome, Outputs, Rejection, Sequence, SessionId, SessionOwner, Term, Version,
 };
 
 /// The maximum number of pending calls.
@@ -27,9 +27,6 @@ pub(crate) const WAITING_MAX: usize = 65_536;
 
 /// The maximum total size of the pending commands in bytes.
 pub(crate) const WAITING_BYTES_MAX: usize = 64 << 20;
-
-/// The maximum number of commands in a batch.
-const BATCH_COUNT_MAX: u32 = 4_096;
 
 /// The size in bytes at which a batch is full.
 const BATCH_BYTES_MAX: usize = 256 << 10;

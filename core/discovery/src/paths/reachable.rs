@@ -7,9 +7,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire;
-use smalti_base::wire::Alpn;
+use smalti_base::wire::{Alpn, bounded_list};
 
 use crate::PeerEntry;
+use crate::relays::RELAYS_MAX;
 
 /// The protocol between relays and their clients.
 pub const RELAY_ALPN: Alpn = Alpn::new("/smalti/relay/1");
@@ -20,6 +21,7 @@ pub struct Reachability {
     /// Whether the node is a relay.
     pub is_relay: bool,
     /// The relays through which the node can be reached.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, RELAYS_MAX>")]
     pub via_relays: BTreeSet<PeerId>,
     /// The node's public address, if all its relays observe the same address and the node does not
     /// listen on it. Some NATs and clouds forward packets from that address to the node.

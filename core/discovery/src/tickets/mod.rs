@@ -29,7 +29,7 @@ mod tests;
 use bytes::Bytes;
 pub use machine::{Decision, GateId, Input, Machine, Output, PresentedTickets};
 use serde::{Deserialize, Serialize};
-use smalti_base::wire::Alpn;
+use smalti_base::wire::{Alpn, bounded_list};
 pub use ticket::{Expiration, Ticket, TicketClass, TicketVersionTag, TicketVersionTags};
 
 /// The protocol for requesting a peer's tickets.
@@ -47,5 +47,5 @@ pub enum TicketMessage {
     /// A request for the tickets of a class.
     Request(TicketClass),
     /// The requested tickets. The list is empty if the holder has none for the requester.
-    Response(Vec<Bytes>),
+    Response(#[serde(deserialize_with = "bounded_list::vec::<_, _, TICKETS_MAX>")] Vec<Bytes>),
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::time::WallTime;
-use smalti_base::wire;
+use smalti_base::wire::{self, bounded_list};
 
 use crate::PeerEntry;
 
@@ -116,7 +116,10 @@ type ShortClass = [u8; 8];
 
 /// The version tag of each of a node's ticket classes, as stored in its catalog entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TicketVersionTags(BTreeMap<ShortClass, TicketVersionTag>);
+pub struct TicketVersionTags(
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, { super::TICKETS_MAX }>")]
+    BTreeMap<ShortClass, TicketVersionTag>,
+);
 
 impl TicketVersionTags {
     /// The number of the catalog entry extension that holds this value.

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, CloseCode};
+use smalti_base::wire::{Alpn, CloseCode, bounded_list};
 use smalti_discovery::EntryVersion;
 
 use super::Criteria;
+use super::producer::CONSUMERS_MAX;
 use super::sharing::ChannelId;
 
 /// The ALPN of the subscription protocol.
@@ -89,7 +90,9 @@ pub enum Marker {
         is_last: bool,
     },
     /// The following frames belong to these channels.
-    Recipients(BTreeSet<ChannelId>),
+    Recipients(
+        #[serde(deserialize_with = "bounded_list::set::<_, _, CONSUMERS_MAX>")] BTreeSet<ChannelId>,
+    ),
     /// The reply to the request that has opened the channel.
     Reply(Reply),
     /// The channel has ended. The stream is complete only if the code is

@@ -161,6 +161,15 @@ pub(crate) struct ReadContext<'a> {
 }
 
 impl ReadContext<'_> {
+    /// Checks that the read may wait for a grant or for messages.
+    ///
+    /// Such a read is evaluated again after each write. Only a writer can hold a lease or claim a
+    /// message, so a reader must not cause that work.
+    pub(crate) fn check_may_wait(&self) -> Result<(), ServiceError> {
+        let refusal = || ServiceError::Invalid("the query requires the write key".to_owned());
+        self.may_write.then_some(()).ok_or_else(refusal)
+    }
+
     /// Waits until the read may take a view or produce a large result, which it may retain until it
     /// drops the permit. A slow client could otherwise retain one version for each of its reads.
     pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {

@@ -42,8 +42,8 @@ fn a_producer_expires_with_its_messages(mut log: TestLog) {
 fn an_id_is_remembered_for_the_window_after_its_first_append(mut log: TestLog) {
     assert_eq!(log.append_with_id(7), Ok(Appended::New(0)));
     log.effects.advance(119 * SECOND);
-    let snapshot = smalti_base::wire::encode(&log.state).unwrap();
-    log.state = smalti_base::wire::decode(&snapshot).unwrap();
+    let snapshot = wire::encode(&log.state).unwrap();
+    log.state = wire::decode(&snapshot).unwrap();
     let duplicate = Ok(Appended::Duplicate(Some(0)));
     assert_eq!(log.append_with_id(7), duplicate, "the id is remembered");
     log.effects.advance(SECOND);

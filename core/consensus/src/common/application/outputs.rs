@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smalti_base::wire::bounded_list::BoundedVec;
 
-use crate::Index;
+use crate::{BATCH_COUNT_MAX, Index};
 
 /// The outputs of consecutive commands of one entry. Clones and slices share the buffer.
 #[derive(Clone, Debug)]
@@ -140,8 +141,9 @@ impl Serialize for Outputs {
 
 impl<'de> Deserialize<'de> for Outputs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (index, outputs) = <(Index, Vec<Option<&[u8]>>)>::deserialize(deserializer)?;
-        Ok(Self::of(index, outputs))
+        type Encoded<'a> = BoundedVec<Option<&'a [u8]>, { BATCH_COUNT_MAX as usize }>;
+        let (index, outputs) = <(Index, Encoded<'de>)>::deserialize(deserializer)?;
+        Ok(Self::of(index, outputs.0))
     }
 }
 

@@ -16,7 +16,7 @@ pub const VOTERS_MAX: usize = 7;
 pub const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The maximum number of entries per fetch request, which is far more than fit in a response.
-const FETCH_BATCH_MAX: u32 = 65_536;
+pub(crate) const FETCH_BATCH_MAX: u32 = 65_536;
 
 /// The storage for a group's log and snapshots.
 ///

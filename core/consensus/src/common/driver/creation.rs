@@ -2,8 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::time::WallTime;
+use smalti_base::wire::bounded_list;
 
 use crate::Generation;
+
+/// The maximum number of generations that a registration replaces. It exceeds the number of
+/// ancestors and seals that a member retains.
+const REPLACED_MAX: usize = 32;
 
 /// A node's status in a group, which the node reports to its bootstrap peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +31,7 @@ pub struct Registration {
     pub epoch: u32,
     /// The generations that this one replaces. These are the generations from which it was
     /// recovered, and the generations that the node has left in order to join it.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, REPLACED_MAX>")]
     pub replaces: Vec<Generation>,
     /// Set if the generation rejects commands until it is [confirmed](crate::Input::Confirm).
     pub unconfirmed: Option<Unconfirmed>,

@@ -263,5 +263,8 @@ impl CommandsBuilder {
 /// The maximum size of a command in bytes.
 pub const COMMAND_LEN_MAX: usize = 8 << 20;
 
+/// The maximum number of commands in a batch.
+pub(crate) const BATCH_COUNT_MAX: u32 = 4_096;
+
 /// The size of the length prefix in bytes.
 const PREFIX: usize = 4;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::wire::bounded_list;
 
 use crate::{Member, VOTERS_MAX};
 
@@ -16,12 +17,14 @@ use crate::{Member, VOTERS_MAX};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Configuration {
     /// All voters. In a joint configuration, these are both the old and the new voters.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, { 2 * VOTERS_MAX }>")]
     pub voters: BTreeSet<Member>,
     /// The change in progress. It is empty unless the configuration is joint.
     pub change: VoterChange,
     /// The number of times that each peer was demoted, which determines how long it waits to vote
     /// again (its probation). At most 64 peers are recorded: the one that was demoted last, and
     /// those with the most demotions.
+    #[serde(deserialize_with = "bounded_list::map::<_, _, _, DEMOTIONS_MAX>")]
     pub demotions: BTreeMap<PeerId, u32>,
 }
 
@@ -29,10 +32,13 @@ pub struct Configuration {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct VoterChange {
     /// The members that are only among the new voters.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, VOTERS_MAX>")]
     pub incoming: BTreeSet<Member>,
     /// The members that are only among the old voters.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, VOTERS_MAX>")]
     pub outgoing: BTreeSet<Member>,
     /// The outgoing voters that are removed because they have failed.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, VOTERS_MAX>")]
     pub demoted: BTreeSet<Member>,
 }
 

@@ -208,7 +208,9 @@ impl Batch {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let numbers = Sequence(1)..=SEQUENCE_MAX;
-        numbers.contains(&self.first) && !self.commands.is_empty() && self.commands.is_well_formed()
+        numbers.contains(&self.first)
+            && (1..=crate::BATCH_COUNT_MAX).contains(&self.commands.count())
+            && self.commands.is_well_formed()
     }
 
     /// Returns the sequence number of the last command.

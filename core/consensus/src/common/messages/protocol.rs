@@ -6,13 +6,22 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
+use smalti_base::wire::bounded_list;
 
-use super::surviving_state::SurvivingState;
+use super::surviving_state::{MEMBERS_MAX, NAMED_MAX, SurvivingState};
+use crate::common::basics::config::FETCH_BATCH_MAX;
 use crate::{
     Batch, Deletions, DiskLevel, Entry, EventBatch, EventCheckpoint, EventRange, Generation, Index,
     LeadershipPreference, Manifest, Member, NodeName, Position, Run, Runs, Seal, SharedOptions,
     Summary, Term, Winner, Zone,
 };
+
+/// The maximum number of log entries in a message. Appends have a lower
+/// [limit](crate::ReplicationLimits::append_entries) than fetches.
+const ENTRIES_MAX: usize = FETCH_BATCH_MAX as usize;
+
+/// The maximum number of batches of commands or of events in a message.
+pub(crate) const BATCHES_MAX: usize = 16_384;
 
 /// A message together with its sender and addressee.
 ///
@@ -127,6 +136,7 @@ pub enum Message {
     /// Forwards commands of the sender or of its clients to the leader.
     Forward {
         /// The batches, in sequence order.
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, BATCHES_MAX>")]
         batches: Vec<Batch>,
     },
     /// Requests that the leader open a session for the sender, or for one of its clients.
@@ -168,6 +178,7 @@ pub enum Message {
         /// The index of the first requested entry.
         first: Index,
         /// The entries that the source has, starting at `first`.
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, ENTRIES_MAX>")]
         entries: Vec<Entry>,
         /// The source's commit index.
         commit: Index,
@@ -313,8 +324,10 @@ pub enum ProbeMessage {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RecoveryPromise {
     /// The members that participate in the recovery.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, NAMED_MAX>")]
     pub participants: BTreeSet<Member>,
     /// The incarnations that have ended. Their in-flight messages are ignored from now on.
+    #[serde(deserialize_with = "bounded_list::set::<_, _, NAMED_MAX>")]
     pub ended: BTreeSet<Member>,
 }
 
@@ -410,7 +423,7 @@ impl Message {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum EventsReply {
     /// The first of the requested events.
-    Batches(Vec<EventBatch>),
+    Batches(#[serde(deserialize_with = "bounded_list::vec::<_, _, BATCHES_MAX>")] Vec<EventBatch>),
     /// The group no longer retains the first requested events.
     Trimmed {
         /// The offset after those events.
@@ -522,6 +535,7 @@ pub struct Hello {
     /// The name of the sender's node and its uptime, in an in-memory group.
     pub name: Option<(NodeName, Duration)>,
     /// The names of the voters, if the addressee is not a voter and may never meet them.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub voter_names: Vec<crate::NamedVoter>,
     /// The sender's estimate of the monotonic clock of its generation.
     pub clock: Option<ClockReport>,
@@ -565,6 +579,7 @@ pub struct Append {
     /// The entry that precedes the new entries. The follower's log must contain it.
     pub previous: Position,
     /// The new entries. A heartbeat has none.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, ENTRIES_MAX>")]
     pub entries: Vec<Entry>,
     /// The leader's commit index.
     pub commit: Index,

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
+use smalti_base::wire::bounded_list;
 
 use crate::{Generation, Member, Position, Seal, VoterChange};
 
@@ -20,6 +21,10 @@ pub struct QuorumLoss {
 /// recovered by an operator.
 pub(crate) const NAMED_MAX: usize = 512;
 
+/// The maximum length of a list of a group's members, which is the capacity of the catalog. A probe
+/// response with more than 512 members is ignored, but is not a protocol violation.
+pub const MEMBERS_MAX: usize = 65_536;
+
 /// A peer's knowledge of a generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SurvivingState {
@@ -34,14 +39,18 @@ pub struct SurvivingState {
     /// The peer's log, if it is a member of the generation.
     pub log: Option<SurvivingLog>,
     /// The members with which the peer has a bond.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub bonded: Vec<Member>,
     /// The members that have sent a [leave message](crate::Message::Leave).
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub departed: Vec<Member>,
     /// The voters whose store the peer knows to be rolled back. The peer neither votes for them nor
     /// counts their votes.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub rolled_back: Vec<Member>,
     /// The members that the peer has met, each with the process that has replaced it under the same
     /// name.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub successors: Vec<(PeerId, PeerId)>,
 }
 
@@ -55,11 +64,13 @@ pub struct SurvivingLog {
     /// Whether the requested entry is in the member's log or in its committed prefix.
     pub has_floor: bool,
     /// The voters of the last configuration in the log.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub voters: Vec<Member>,
     /// The change in progress, if that configuration is joint.
     pub change: VoterChange,
     /// The voters of the last known committed configuration and of all later configurations, and
     /// the leader or candidate of a term that the log has not reached.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
     pub named: Vec<Member>,
     /// Whether the member leads only as a last resort, is passive, or is about to leave.
     pub is_observer: bool,

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation};
-use smalti_base::wire;
+use smalti_base::wire::{self, bounded_list};
 
 use super::chunk::Chunk;
 use super::error::StorageError;
@@ -120,6 +120,7 @@ pub struct Manifest {
     pub configured_at: Index,
     /// The digest of each chunk, in order. The first chunks hold the sessions, and the rest hold
     /// the application state.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, CHUNKS_MAX>")]
     pub chunks: Vec<Digest>,
     /// The total size of the chunks in bytes.
     pub len: u64,

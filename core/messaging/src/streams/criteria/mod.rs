@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::value::{self, EncodeError};
+use smalti_base::wire::bounded_list::{self, BoundedVec};
 
 pub use self::evaluate::Fields;
 pub use self::index::CriteriaIndex;
@@ -72,7 +73,7 @@ pub const CRITERIA_MAX: usize = 64;
 /// assert!(!criteria.selects(&Order { amount: 7, tags, state: State::Cancelled }));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "Vec<Step>", into = "Vec<Step>")]
+#[serde(try_from = "BoundedVec<Step, STEPS_MAX>", into = "Vec<Step>")]
 pub struct Criteria {
     /// A postfix program that leaves exactly one boolean on the stack.
     steps: Vec<Step>,
@@ -83,6 +84,7 @@ pub struct Criteria {
 enum Step {
     /// Pushes whether the field satisfies the comparison.
     Compare {
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, CRITERIA_LEN_MAX>")]
         path: Vec<Box<str>>,
         comparison: Comparison,
     },
@@ -118,7 +120,7 @@ enum ValueKind {
     /// The bits of an `f64`, so that criteria can implement `Ord`.
     Float(u64),
     Text(Box<str>),
-    Bytes(Box<[u8]>),
+    Bytes(#[serde(deserialize_with = "bounded_list::vec::<_, _, CRITERIA_LEN_MAX>")] Vec<u8>),
 }
 
 impl Criteria {
@@ -275,10 +277,10 @@ fn check(steps: &[Step]) -> Result<(), Error> {
     if depth == 1 { Ok(()) } else { Err(malformed()) }
 }
 
-impl TryFrom<Vec<Step>> for Criteria {
+impl TryFrom<BoundedVec<Step, STEPS_MAX>> for Criteria {
     type Error = Error;
 
-    fn try_from(steps: Vec<Step>) -> Result<Self, Error> {
+    fn try_from(BoundedVec(steps): BoundedVec<Step, STEPS_MAX>) -> Result<Self, Error> {
         check(&steps)?;
         Ok(Self { steps })
     }

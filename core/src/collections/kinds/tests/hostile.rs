@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use smalti_collections::Value;
+use smalti_collections::{COMMAND_ITEMS_MAX, Value};
 use smalti_consensus::COMMAND_LEN_MAX;
 
 use super::operations::{
@@ -53,6 +53,29 @@ fn malformed_operations_change_nothing() {
         machine.apply(Index(2), &good),
         Outcome::Applied(_)
     ));
+}
+
+#[test]
+fn a_writer_rejects_a_batch_with_too_many_items() {
+    let error = |elements| {
+        let mut batch = crate::collections::Batch::<Items<()>>::new();
+        batch.clear();
+        batch.extend(vec![(); elements]);
+        batch.operations.error().cloned()
+    };
+    assert_eq!(error(COMMAND_ITEMS_MAX - 2), None);
+    let reason = format!("{:?}", error(COMMAND_ITEMS_MAX - 1));
+    assert!(reason.contains("exceeds the maximum of 262144"), "{reason}");
+}
+
+#[test]
+fn a_member_rejects_a_command_with_too_many_items() {
+    let mut machine = MachineUnderTest::<Items<()>>::default();
+    let pops = vec![2; COMMAND_ITEMS_MAX + 1];
+    assert_eq!(
+        machine.apply_raw(pops.len() as u32, &pops),
+        Outcome::Malformed
+    );
 }
 
 #[test]
