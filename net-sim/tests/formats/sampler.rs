@@ -233,7 +233,7 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
         deserialize_u128 visit_u128 u128, deserialize_i128 visit_i128 i128
     );
 
-    serde::forward_to_deserialize_any!(i8 i16 f32 f64 char unit_struct identifier ignored_any);
+    serde::forward_to_deserialize_any!(i8 i16 f32 f64 char identifier ignored_any);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
         let name = std::any::type_name::<V::Value>();
@@ -284,6 +284,14 @@ impl<'de> Deserializer<'de> for &mut Sampler<'de> {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
         visitor.visit_unit()
     }
 
