@@ -19,7 +19,7 @@ use smalti_base::wire::{
     append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
-use smalti_consensus::clients::{ClientRequest, Service};
+use smalti_consensus::clients::{ClientRequest, KeyFilter, Service};
 use smalti_consensus::events::{
     EventBatch, EventFollower, EventPosition, EventReply, EventStart, FollowStep,
 };
@@ -229,6 +229,7 @@ fn envelope(input: &[u8]) {
 }
 
 fn event_request(input: &[u8]) {
+    round_trip::<KeyFilter>(input);
     let transcode = |bytes: &[u8]| encode(&decode::<ClientRequest>(bytes).ok()?).ok();
     if let Some(encoded) = transcode(input) {
         assert_eq!(transcode(&encoded).as_ref(), Some(&encoded));

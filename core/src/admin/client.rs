@@ -50,6 +50,8 @@ impl<'a> AdminClient<'a> {
     }
 
     pub(crate) async fn operate(self, operation: Operation) -> Result<(), OperationError> {
+        // Safety: an operation can name a key, which only a writer may learn.
+        self.request(Command::Verify).await?;
         self.request(Command::Operate(operation)).await.map(drop)
     }
 

@@ -165,6 +165,7 @@ pub(super) async fn recv_part(
     match next.await.transpose()?.flatten() {
         Some(AdminMessage::Part(part)) => Ok(Some(part)),
         Some(AdminMessage::End(end)) => Ok(end.map(|()| None)?),
+        Some(AdminMessage::Answer(Err(reason))) => Err(reason.into()),
         Some(_) => Err(BackupError::NotABackup.into()),
         None => Err(LinkError::NoResponse { peer: link.peer() }.into()),
     }

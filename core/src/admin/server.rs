@@ -18,6 +18,7 @@ use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::{Backup, Groups, Keyring, OperationRefused};
 use crate::runtime::Reservation;
 use crate::task::{Tasks, warn_limited};
+use crate::tickets::while_admitted;
 
 /// The estimated memory of one report of an inspection, in bytes.
 const REPORT_BYTES: usize = 512;
@@ -151,16 +152,25 @@ impl AdminResponder {
 
     async fn send_backup(&mut self, group: GroupId) -> Result<(), LinkError> {
         let groups = &self.node.groups;
+        // A named operator needs no ticket.
+        let keyring = groups.keyring(group).filter(|_| self.operators.is_none());
+        let gate = keyring.and_then(|it| it.gate);
+        let peer = self.link.peer();
         let (mut writer, reader) = pipe();
         let take = async move { groups.backup(group, &mut writer).await.map(drop) };
         let (sender, _) = self.link.halves();
-        let (taken, sent) = join(
-            take,
-            send_parts(groups.tasks(), sender, reader, &mut |_| {}),
-        )
-        .await;
-        sent?;
-        self.link.send(&AdminMessage::End(taken)).await
+        let transfer = async {
+            let (taken, sent) = join(
+                take,
+                send_parts(groups.tasks(), sender, reader, &mut |_| {}),
+            )
+            .await;
+            sent.map(|()| AdminMessage::End(taken))
+        };
+        // The operator controls how long the download takes, and its ticket may expire.
+        let end = while_admitted(gate.as_ref(), &peer, transfer).await;
+        let expired = AdminMessage::Answer(Err(OperationRefused::MissingTicket));
+        self.link.send(&end.unwrap_or(Ok(expired))?).await
     }
 
     async fn restore<F: Future<Output = Result<AdminAccepted, OperationRefused>>>(

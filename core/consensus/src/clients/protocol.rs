@@ -47,20 +47,38 @@ pub struct ClientRequest {
     /// The proof of the group key, and of the write key if the node has it.
     pub proof: OperatorProof,
     /// The purpose of the stream.
-    pub service: Service,
+    pub service: Service<Withheld>,
 }
+
+/// Stands for a [`KeyFilter`] in a request. The client sends the filter as its next message, once
+/// the member has proved that it is a writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Withheld;
 
 /// The purpose of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Service {
+pub enum Service<F = KeyFilter> {
     /// The member sends [events](crate::events::EventReply) from this position on, or only those
     /// that the filter selects.
-    Events(EventStart, Option<KeyFilter>),
+    Events(EventStart, Option<F>),
     /// The two sides exchange [`ClientMessage`]s and [`GatewayMessage`]s.
     Gateway {
         /// Whether the client also accepts a member without a leader.
         allows_stale: bool,
     },
+}
+
+impl Service {
+    /// Returns the service without its filter, which any peer may learn.
+    #[must_use]
+    pub fn public(&self) -> Service<Withheld> {
+        match *self {
+            Self::Events(start, ref filter) => {
+                Service::Events(start, filter.as_ref().map(|_| Withheld))
+            }
+            Self::Gateway { allows_stale } => Service::Gateway { allows_stale },
+        }
+    }
 }
 
 /// Selects the messages of a log by their keys.

@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bonds::{GROUPS_ALPN, ItemHeader, StreamHeader};
-use crate::clients::{CLIENTS_ALPN, ClientMessage, GatewayMessage};
+use crate::clients::{CLIENTS_ALPN, ClientMessage, GatewayMessage, KeyFilter};
 use crate::creation::StoredTable;
 use crate::events::{EventBatch, EventReply};
 use crate::replica::{EncodedSession, SnapshotHeader};
@@ -35,6 +35,7 @@ pub fn visit_formats(visitor: &mut impl FormatVisitor) {
     visitor.visit::<Envelope>(Format::Wire, &format!("{GROUPS_ALPN} envelope"));
     visitor.visit::<ClientMessage>(Format::Wire, &format!("{CLIENTS_ALPN} client"));
     visitor.visit::<GatewayMessage>(Format::Wire, &format!("{CLIENTS_ALPN} gateway"));
+    visitor.visit::<KeyFilter>(Format::Wire, &format!("{CLIENTS_ALPN} filter"));
     visitor.visit::<EventReply>(Format::Wire, &format!("{CLIENTS_ALPN} events"));
 
     visitor.visit::<<Entry as Stored>::Record>(Format::Store, "entry");

@@ -10,7 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn, FrameError};
 use smalti_consensus::clients::{
     CLIENTS_ALPN, ClientId, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
-    MESSAGE_LEN_MAX, Service,
+    KeyFilter, MESSAGE_LEN_MAX, Service,
 };
 use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{GroupSession, MemberProof, SessionKind};
@@ -65,7 +65,15 @@ pub(super) fn queue(
 pub(super) async fn receive<T: DeserializeOwned>(
     receiver: &mut LinkReceiver<ClientProtocol>,
 ) -> Result<T, LinkError> {
-    let payload = receiver.recv_payload(MESSAGE_LEN_MAX).await?;
+    receive_within(receiver, MESSAGE_LEN_MAX).await
+}
+
+/// Receives the next message, which may have at most `len_max` bytes. Cancel safe.
+async fn receive_within<T: DeserializeOwned>(
+    receiver: &mut LinkReceiver<ClientProtocol>,
+    len_max: usize,
+) -> Result<T, LinkError> {
+    let payload = receiver.recv_payload(len_max).await?;
     wire::decode(&payload.ok_or(LinkError::Truncated)?).map_err(|it| receiver.violation(it.into()))
 }
 
@@ -126,6 +134,16 @@ async fn respond(
     let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
     queue(&mut sender, &answer)?;
     if let Ok((accepted, gate)) = authorized {
+        let filter = match request.service {
+            Service::Events(_, Some(_)) => {
+                sender.flush().await?;
+                Some(
+                    receive_within::<KeyFilter>(&mut receiver, ClientProtocol::MESSAGE_LEN_MAX)
+                        .await?,
+                )
+            }
+            _ => None,
+        };
         // The node disconnects the oldest clients if their buffers exceed its budget.
         let reservation = permit.without_deadline();
         let charge = |bytes| {
@@ -140,7 +158,7 @@ async fn respond(
                 groups.event_store(group),
                 groups.service(group),
             ) {
-                (Service::Events(start, filter), Some(store), _) => crate::select! {
+                (Service::Events(start, _), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),
                     end = send_events(

@@ -7,7 +7,7 @@ use smalti_consensus::clients::{
 };
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
-use super::server::{ClientProtocol, RequestAnswer, receive, session};
+use super::server::{ClientProtocol, RequestAnswer, queue, receive, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
 use crate::groups::{GroupCredentials, Groups};
@@ -101,14 +101,18 @@ impl ClientTarget {
             .send(&ClientRequest {
                 group,
                 proof,
-                service,
+                service: service.public(),
             })
             .await?;
         Ok(match receive::<RequestAnswer>(&mut receiver).await? {
-            // Safety: any node can claim to be a member, so nothing is sent or accepted before a
-            // proof.
+            // Safety: any node can claim to be a member, so no key or value is sent or accepted
+            // before a proof.
             Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
                 if groups.has_tickets(self.gate.as_ref(), peer).await {
+                    if let Service::Events(_, Some(filter)) = &service {
+                        queue(&mut sender, filter)?;
+                        sender.flush().await?;
+                    }
                     Ok(MemberLink {
                         peer,
                         accepted,
@@ -140,8 +144,9 @@ pub async fn request_events(
     groups: &Groups,
     peer: PeerId,
     credentials: GroupCredentials,
+    filter: Option<smalti_consensus::clients::KeyFilter>,
 ) -> Result<(), FollowEnd> {
-    let service = Service::Events(smalti_consensus::events::EventStart::Oldest, None);
+    let service = Service::Events(smalti_consensus::events::EventStart::Oldest, filter);
     let target = ClientTarget::new(groups.clone(), credentials);
     target.connect(peer, service).await.map(drop)
 }

@@ -13,18 +13,19 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
-use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey};
+use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, UniqueId};
 use smalti_base::time::Instant;
 use smalti_base::wire::{self, Alpn, ChannelBinding, CloseCode, Hello, NetworkSecret, Side};
 use smalti_base::{Machine, Mutant};
 use smalti_consensus::bonds::{self, Bonds, GROUPS_ALPN, Item, LinkId};
 use smalti_consensus::clients::{
-    CLIENTS_ALPN, ClientRequest, GatewayAccepted, GatewayRefusal, Service,
+    CLIENTS_ALPN, ClientRequest, GatewayAccepted, GatewayRefusal, KeyFilter, Service,
 };
 use smalti_consensus::events::{EventPosition, EventReply, EventStart};
 use smalti_consensus::keys::{
     GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
 };
+use smalti_core::admin::{ConsumerGroupChange, Operation};
 use smalti_core::discovery::{GroupInfo, PeerAddr, PeerEntry, VerifiedEntry};
 use smalti_core::groups::WriteKey;
 use smalti_core::runtime::{Connection, Endpoint, EndpointConfig, Tuning};
@@ -40,6 +41,8 @@ const GROUP_KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
 const INCARNATION: Incarnation = Incarnation::from_bytes([9; 16]);
 const ADMIN_ALPN: Alpn = Alpn::new("/smalti/admin/1");
+/// A key of the application, which the servers name in their requests to the guest.
+const APPLICATION_KEY: UniqueId = UniqueId::from_bytes([0xab; 32]);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time after which a proof without an effect counts as refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,10 +105,25 @@ async fn server(network: Network, step: Step, guest: PeerEntry, answers: Answers
     };
     let entry = VerifiedEntry::sign(guest.with_group(group, info), &guest_key())?;
     network.discovery().feed(entry.signed().clone()).await?;
+    let operation = Operation::ConsumerGroup {
+        name: "workers".into(),
+        change: ConsumerGroupChange::DiscardWaiting {
+            key: APPLICATION_KEY,
+        },
+    };
     loop {
-        let is_accepted = match step.protocol() {
-            ADMIN_ALPN => network.admin().verify_member(id, group).await.is_ok(),
-            CLIENTS_ALPN => (request_events(network.groups(), id, group.into()).await).is_ok(),
+        let filter = KeyFilter::Exact(APPLICATION_KEY.as_bytes().to_vec().into());
+        let is_accepted = match step {
+            Step::Answer(SessionKind::Admin) => {
+                network.admin().verify_member(id, group).await.is_ok()
+            }
+            _ if step.protocol() == ADMIN_ALPN => {
+                network.admin().operate(id, group, operation).await.is_ok()
+            }
+            _ if step.protocol() == CLIENTS_ALPN => {
+                let request = request_events(network.groups(), id, group.into(), Some(filter));
+                request.await.is_ok()
+            }
             _ => std::future::pending().await,
         };
         let local = network.local().id();
@@ -129,7 +147,10 @@ fn encoded(message: &impl Serialize) -> Bytes {
 }
 
 async fn receive(stream: &mut FramedStream) -> Result<Bytes, Failure> {
-    Ok(stream.next().await?.ok_or("the stream has ended")?)
+    let frame = stream.next().await?.ok_or("the stream has ended")?;
+    let has_key = frame.windows(32).any(|it| it == APPLICATION_KEY.as_bytes());
+    assert!(!has_key, "a server has sent a key before the guest's proof");
+    Ok(frame)
 }
 
 /// Sends `message` on a new stream, and returns the first frame of the response.
@@ -344,6 +365,8 @@ impl Guest {
                 Ok(true)
             }
             Step::Request(kind) => {
+                // The server's own request is unanswered, so nothing private may follow it.
+                timeout(POLL_INTERVAL, receive(&mut it.stream)).await;
                 let without_keys = || request(kind, it.binding, &OperatorKeys::default());
                 let answer = exchange(connection, &message.unwrap_or_else(without_keys)).await?;
                 let accepted = match kind {

@@ -12,7 +12,7 @@ use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
 use smalti_core::groups::{GroupCredentials, WriteKey};
-use smalti_core::internal::Access;
+use smalti_core::internal::{Access, OperationRefused};
 use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::streams::{Json, Start};
@@ -504,4 +504,41 @@ fn empty_keys_are_rejected_and_line_endings_are_ignored() {
         })
         .run()
         .unwrap();
+}
+
+#[test]
+fn a_running_backup_ends_when_its_ticket_expires() {
+    let config = || Party::named("Writer").config().require_ticket(Staff);
+    let simulation = Simulation::new(1).service("server", move |network| async move {
+        add_ticket(&network, FOREVER)?;
+        let prices = Map::<u8, String>::builder(&network, PRICES).with_config(config());
+        let prices = prices.online_writer().await?;
+        // The backup must exceed the buffers between the two nodes.
+        for key in 0..64 {
+            prices.insert(key, "x".repeat(64 << 10)).await?;
+        }
+        pending().await
+    });
+    let server = simulation.peer_id("server");
+    let operator = move |network: Network| async move {
+        sleep(DENIAL_TIMEOUT).await;
+        add_ticket(&network, DENIAL_TIMEOUT)?;
+        let group = network.admin().inspect(server).await?.groups[0].group;
+        let credentials = config().credentials(PRICES, group);
+        let (mut writer, mut reader) = tokio::io::duplex(1 << 16);
+        let backup = async move {
+            let admin = network.admin();
+            (admin.backup_from(server, credentials, &mut writer, |_| {})).await
+        };
+        let read_late = async {
+            let first = tokio::io::AsyncReadExt::read_u8(&mut reader).await;
+            sleep(2 * DENIAL_TIMEOUT).await;
+            first.and(tokio::io::copy(&mut reader, &mut tokio::io::sink()).await)
+        };
+        let (backup, read) = futures_util::future::join(backup, read_late).await;
+        read?;
+        assert_eq!(backup.err(), Some(OperationRefused::MissingTicket.into()));
+        Ok(())
+    };
+    simulation.host("operator", operator).run().unwrap();
 }
