@@ -9,7 +9,7 @@ use smalti_base::text::Name;
 use smalti_core::internal::raw;
 
 use crate::Failure;
-use crate::group::{Credentials, ambiguous, select};
+use crate::group::{Credentials, ambiguous, check_unique, select};
 use crate::observer::Observer;
 
 /// The timeout of the connection, and of each read or write. It is longer than the time for which a
@@ -25,9 +25,10 @@ pub(crate) async fn connect(
 ) -> Result<Gateway, Failure> {
     let claims = observer.latest_claims();
     let (groups, is_by_id) = select(&claims, wanted).map_err(Failure::Impossible)?;
-    if groups.len() > 1 && (is_by_id || !credentials.has_keys()) {
+    if groups.len() > 1 && is_by_id {
         return Err(ambiguous(wanted, groups.iter()));
     }
+    check_unique(wanted, &groups, credentials)?;
     // The names are unauthenticated, and the key of a collection is derived from its name. Each
     // reported name is therefore tried, and the proofs decide.
     let claims = claims.iter().filter(|it| groups.contains(&it.group));

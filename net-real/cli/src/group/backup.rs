@@ -192,7 +192,11 @@ async fn all_sources(
     for (group, name) in groups {
         let id = group.to_string();
         let is_id = |it: &str| it.len() >= SHORT_ID_LEN && id.starts_with(it);
-        if except.iter().any(|it| name == **it || is_id(it)) {
+        // Any peer can report the group under an excepted name, so all reports must agree.
+        let reported = claims.iter().filter(|it| it.group == group);
+        let mut names = reported.map(|it| &it.name).chain(registered.get(&group));
+        let is_excepted = names.all(|name| except.iter().any(|it| *name == **it));
+        if is_excepted || except.iter().any(|it| is_id(it)) {
             continue;
         }
         let source = match Target::among(observer, &claims, &id, options.credentials).await {

@@ -27,7 +27,7 @@ pub(crate) use self::log::{ConsumerGroupAction, RetentionChange, consumer_group,
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
 use self::target::Target;
-pub(crate) use self::target::{ambiguous, select};
+pub(crate) use self::target::{ambiguous, check_unique, select};
 use crate::args::OperatorArguments;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};

@@ -222,7 +222,7 @@ async fn restore_stream(
     }
     if !has_restored {
         let message = "the input has no backup of a selected group; to restore into another group, \
-                       pass its id or its secret";
+                       pass its full id or its secret";
         return Err(Failure::Impossible(message.to_owned()));
     }
     if options.dry_run {
@@ -274,7 +274,7 @@ async fn plan(
         let target = target.group();
         return Err(Failure::Impossible(format!(
             "the backup is of group {source}, but this name refers to group {target}; to restore \
-             into another group, pass its id or its secret"
+             into another group, pass its full id or its secret"
         )));
     }
     let report = target.observe(observer).await;

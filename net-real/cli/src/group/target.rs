@@ -30,7 +30,7 @@ pub(super) struct Target {
     pub(super) credentials: GroupCredentials,
     /// The peers that have proved that they are writers.
     writers: BTreeSet<PeerId>,
-    /// Whether the group was selected by its id or by a key. A name alone is not authenticated.
+    /// Whether the group was selected by its full id or by a key. A name alone is not authenticated.
     pub(super) is_pinned: bool,
     /// Whether the group requires tickets, and the user has not decided how to verify them.
     pub(super) has_unchecked_tickets: bool,
@@ -57,15 +57,9 @@ impl Target {
         credentials: &Credentials,
     ) -> Result<Result<Self, String>, Failure> {
         let (groups, is_by_id) = select(claims, wanted).map_err(Failure::Impossible)?;
-        // If the user has passed no keys, reject a name that matches several groups. Do not pick
-        // the group that accepts this operator. If the real group refused the operator, the command
-        // would then go to an impostor's open group of the same name.
-        if groups.len() > 1 && !credentials.has_keys() {
-            return Err(ambiguous(wanted, groups.iter()));
-        }
-        // A short id prefix does not identify the group securely, because an impostor can cheaply
-        // generate a group id with the same prefix.
-        let is_pinned = (is_by_id && wanted.len() >= SHORT_ID_LEN) || credentials.has_keys();
+        check_unique(wanted, &groups, credentials)?;
+        // An impostor can generate a group id with the same prefix.
+        let is_pinned = hex::decode(wanted.as_bytes()).is_some() || credentials.has_keys();
         let claims = claims.iter().filter(|it| groups.contains(&it.group));
         let verifying = claims.map(|claim| async move {
             let name = if is_by_id { &*claim.name } else { wanted };
@@ -162,10 +156,25 @@ pub(crate) fn select(claims: &[Claim], wanted: &str) -> Result<(BTreeSet<GroupId
     })
 }
 
+/// Fails if `wanted` matches several groups, unless the user has passed a write key.
+///
+/// Safety: the group that accepts the user may be an impostor's. A reader has the secret too, and
+/// can open a group with the same name and secret, but without the write key.
+pub(crate) fn check_unique(
+    wanted: &str,
+    groups: &BTreeSet<GroupId>,
+    credentials: &Credentials,
+) -> Result<(), Failure> {
+    if groups.len() > 1 && !credentials.has_write_key() {
+        return Err(ambiguous(wanted, groups.iter()));
+    }
+    Ok(())
+}
+
 pub(crate) fn ambiguous<'a>(wanted: &str, groups: impl Iterator<Item = &'a GroupId>) -> Failure {
     let ids = Vec::from_iter(groups.map(GroupId::to_string)).join(", ");
     Failure::Impossible(format!(
-        "several groups are called '{wanted}': pass the id of one ({ids}), or its secret"
+        "several groups are called '{wanted}': pass the id of one ({ids}), or its write key"
     ))
 }
 

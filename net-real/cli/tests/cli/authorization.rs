@@ -3,6 +3,8 @@
 
 use smalti::collections::{CollectionConfig, Map};
 use smalti::groups::{GroupKey, Storage, WriteKey};
+use smalti::logs::Log;
+use smalti::streams::Start;
 use smalti::tickets::{Jwt, JwtTicketBuilder, SigningKey, Ticket};
 use smalti::{Network, NetworkBuilder, PeerId, SecretKey};
 
@@ -157,15 +159,104 @@ async fn a_group_with_the_same_name_receives_no_backup() {
         .unwrap();
 
     let with_secret = |command: &str| format!("{command} prices file --group-secret {secret}");
-    operator.expect(&with_secret("backup"), 0, "done").await;
+    let backup = format!("backup {} file --group-secret {secret}", real.group_id());
+    operator.expect(&backup, 0, "done").await;
     let restore = "restore prices file";
     operator.expect(restore, 1, "several groups").await;
     real.delete().await.unwrap();
     operator.expect(restore, 1, "the backup is of group").await;
+    let by_prefix = format!("restore {} file", fake.group_id().short());
+    operator.expect(&by_prefix, 1, "its full id").await;
     operator
         .expect(&with_secret("restore"), 1, "no writer")
         .await;
     assert_eq!(fake.get(&1), None);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_readers_group_with_the_same_name_and_secret_is_not_selected() {
+    let node = node().build().await.unwrap();
+    let operator = Operator::new("same-secret", &node);
+    let reader = CollectionConfig::default().with_secret(GroupKey::from_bytes([7; 32]));
+    let writer = reader
+        .clone()
+        .with_write_secret(WriteKey::from_bytes([8; 32]));
+    let open = |config| Map::<u8, u8>::builder(&node, "prices").with_config(config);
+    let real = open(writer).online_writer().await.unwrap();
+    let fake = open(reader).online_writer().await.unwrap();
+
+    let delete = format!("delete prices --group-secret {}", "07".repeat(32));
+    operator.expect(&delete, 1, "several groups").await;
+    let delete = format!("{delete} --write-key {}", "08".repeat(32));
+    operator.expect(&delete, 0, "is deleted").await;
+    assert!(real.strong().await.is_err() && fake.strong().await.is_ok());
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_false_name_does_not_omit_a_group_from_a_backup() {
+    let first = node().build().await.unwrap();
+    let second = node().with_bootstrap(first.local().addr());
+    let second = second.build().await.unwrap();
+    // The report of the node with the larger id is the last one.
+    let mut nodes = [&first, &second];
+    nodes.sort_by_key(|it| it.local().id());
+    let key = || GroupKey::from_bytes([7; 32]);
+    let join = |node: &Network, name| node.groups().with_key(key()).with_name(name).join();
+    let (real, renamed) = tokio::join!(join(nodes[0], "prices"), join(nodes[1], "cache"));
+    let members = [real.unwrap(), renamed.unwrap()];
+    for member in &members {
+        bounded(async { member.when().online().await.unwrap() }).await;
+    }
+    let operator = Operator::new("false-name", &first);
+    let backup = format!(
+        "backup --all file --except cache --group-secret {}",
+        "07".repeat(32)
+    );
+    operator.expect(&backup, 0, "written up to log index").await;
+    tokio::join!(first.shutdown(), second.shutdown());
+}
+
+/// Follows the steps of "Replace a leaked key" in the book.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_moves_to_a_group_with_new_keys() {
+    let disk = Scratch::new("new-keys-disk");
+    let node = node().with_data_dir(&disk.0).build().await.unwrap();
+    let operator = Operator::new("new-keys", &node);
+    let [old, new] = [1, 3].map(|byte| {
+        CollectionConfig::default()
+            .with_storage(Storage::Durable)
+            .with_secret(GroupKey::from_bytes([byte; 32]))
+            .with_write_secret(WriteKey::from_bytes([byte + 1; 32]))
+    });
+    let [old_keys, new_keys] = [["01", "02"], ["03", "04"]].map(|digits| {
+        let [secret, write_key] = digits.map(|it| it.repeat(32));
+        format!("--group-secret {secret} --write-key {write_key}")
+    });
+    let map = |name, config| Map::<u8, u8>::builder(&node, name).with_config(config);
+    let log = |name, config| Log::<u8>::builder(&node, name).with_config(config);
+    let prices = map("prices", old.clone()).online_writer().await.unwrap();
+    let orders = log("orders", old).online_writer().await.unwrap();
+    prices.insert(1, 2).await.unwrap();
+    orders.append(3).await.unwrap();
+    let new = new.join_only();
+    let new_prices = map("prices-2", new.clone()).writer().await.unwrap();
+    let new_orders = log("orders-2", new).writer().await.unwrap();
+
+    for name in ["prices", "orders"] {
+        let backup = format!("backup {name} {name}.backup {old_keys}");
+        operator.expect(&backup, 0, "done").await;
+        let restore = format!("restore {name}-2 {name}.backup {new_keys}");
+        operator.expect(&restore, 0, "done").await;
+        let leaked = format!("backup {name}-2 stolen {old_keys}");
+        operator.expect(&leaked, 1, "no writer").await;
+        let delete = format!("delete {name} {old_keys}");
+        operator.expect(&delete, 0, "is deleted").await;
+    }
+    assert_eq!(new_prices.strong().await.unwrap().get(&1), Some(&2));
+    let mut consumer = new_orders.consumer().start(Start::Oldest).build().unwrap();
+    bounded(async { assert_eq!(consumer.recv().await, Some(3)) }).await;
     node.shutdown().await;
 }
 

@@ -333,7 +333,10 @@ async fn put_refuses_a_name_that_two_groups_have() {
     synced.await.unwrap();
     fails(&second, "put cell 1", "several groups are called 'cell'").await;
     let secret = "07".repeat(32);
-    output(&second, &format!("put cell 2 --group-secret {secret}")).await;
+    let by_name = format!("put cell 2 --group-secret {secret}");
+    fails(&second, &by_name, "several groups are called 'cell'").await;
+    let id = real.group_id();
+    output(&second, &format!("put {id} 2 --group-secret {secret}")).await;
     assert_eq!((real.read(), impostor.read()), (Some(2), None));
     tokio::join!(first.shutdown(), second.shutdown());
 }
