@@ -259,6 +259,7 @@ fn stale_members_are_tried_last() {
 fn made_up_members_delay_the_return_to_a_real_one_by_one_hedge_at_most() {
     let mut client = Client::new(&[Silent; 200]);
     client.members.insert(peer(0), Healthy);
+    client.members.remove(&LOCAL);
     client.measured.insert(peer(0));
     client.run(10 * MS);
     assert_eq!(client.gateway, Some(peer(0)));
