@@ -17,7 +17,7 @@ use serde::de::{
 /// newtype counts as one level.
 pub const DEPTH_MAX: u32 = 128;
 
-type Name = &'static str;
+type SerdeName = &'static str;
 
 /// Decodes all of `bytes` with `seed`.
 #[inline]
@@ -147,16 +147,16 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
         deserialize_seq();
         deserialize_map();
         deserialize_tuple(len: usize);
-        deserialize_newtype_struct(name: Name);
-        deserialize_tuple_struct(name: Name, len: usize);
-        deserialize_struct(name: Name, fields: &'static [Name]);
-        deserialize_enum(name: Name, variants: &'static [Name]);
+        deserialize_newtype_struct(name: SerdeName);
+        deserialize_tuple_struct(name: SerdeName, len: usize);
+        deserialize_struct(name: SerdeName, fields: &'static [SerdeName]);
+        deserialize_enum(name: SerdeName, variants: &'static [SerdeName]);
     }
 
     // A unit struct is an empty array, which counts as a level for a reader that ignores it.
     fn deserialize_unit_struct<V: Visitor<'de>>(
         self,
-        name: Name,
+        name: SerdeName,
         visitor: V,
     ) -> Result<V::Value, D::Error> {
         let visitor = self.wrap_nested(visitor)?;
@@ -342,7 +342,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for DepthGuard<'_, A> {
 
     guarded! {
         tuple_variant(len: usize);
-        struct_variant(fields: &'static [Name]);
+        struct_variant(fields: &'static [SerdeName]);
     }
 
     #[inline]
