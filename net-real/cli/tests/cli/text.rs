@@ -1,5 +1,4 @@
 //! The names and the data that inspections, metrics and the dashboard reveal.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use serde_json::Value;
 use smalti::collections::Map;

@@ -58,7 +58,8 @@ async fn announce_copies(network: &Network, original: PeerId) -> AppResult {
         return Err("the server has no IPv4 address".into());
     };
     let replace = |bytes: &mut [u8], old: &[u8], new: &[u8]| {
-        let at = bytes.windows(old.len()).position(|it| it == old).unwrap();
+        let at = bytes.windows(old.len()).position(|it| it == old);
+        let at = at.expect("the entry contains its id and its address");
         bytes[at..at + old.len()].copy_from_slice(new);
     };
     for number in 0..MADE_UP_PEERS {

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::select_all;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{QueryError, WriteKey};
 use smalti_core::internal::raw;
@@ -66,8 +65,8 @@ fn a_request_for_a_lock_fails_if_too_many_are_waiting() {
             .online_writer()
             .await?;
         let _held = locks.lock(0).await?;
-        let mut requests = FuturesUnordered::from_iter((0..=65_536).map(|_| locks.lock(0)));
-        let first = requests.next().await.and_then(Result::err);
+        let requests = (0..=65_536).map(|_| Box::pin(locks.lock(0)));
+        let first = select_all(requests).await.0.err();
         assert_eq!(first.map(|it| it.kind()), Some(ErrorKind::LimitExceeded));
         Ok(())
     });

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::value::{self, EncodeError};
-use smalti_base::wire::bounded_list::{self, BoundedVec};
+use smalti_base::wire::bounded_list;
 
 pub use self::evaluate::Fields;
 pub use self::index::CriteriaIndex;
@@ -73,7 +73,7 @@ pub const CRITERIA_MAX: usize = 64;
 /// assert!(!criteria.selects(&Order { amount: 7, tags, state: State::Cancelled }));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "BoundedVec<Step, STEPS_MAX>", into = "Vec<Step>")]
+#[serde(try_from = "UncheckedSteps", into = "Vec<Step>")]
 pub struct Criteria {
     /// A postfix program that leaves exactly one boolean on the stack.
     steps: Vec<Step>,
@@ -277,10 +277,17 @@ fn check(steps: &[Step]) -> Result<(), Error> {
     if depth == 1 { Ok(()) } else { Err(malformed()) }
 }
 
-impl TryFrom<BoundedVec<Step, STEPS_MAX>> for Criteria {
+/// The program of criteria from a peer.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct UncheckedSteps(
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, STEPS_MAX>")] Vec<Step>,
+);
+
+impl TryFrom<UncheckedSteps> for Criteria {
     type Error = Error;
 
-    fn try_from(BoundedVec(steps): BoundedVec<Step, STEPS_MAX>) -> Result<Self, Error> {
+    fn try_from(UncheckedSteps(steps): UncheckedSteps) -> Result<Self, Error> {
         check(&steps)?;
         Ok(Self { steps })
     }
@@ -493,6 +500,6 @@ impl From<&[u8]> for Value {
 
 impl From<Vec<u8>> for Value {
     fn from(value: Vec<u8>) -> Self {
-        Self(ValueKind::Bytes(value.into()))
+        Self(ValueKind::Bytes(value))
     }
 }
