@@ -25,6 +25,10 @@ use crate::streams::{Streams, SubscriptionRefusal};
 /// The maximum number of reports of all kinds that are sent or accepted in one inspection.
 const REPORTS_MAX: usize = 10_000;
 
+/// The maximum number of group reports that are accepted in one inspection. They are much larger
+/// than other reports, and a node also reports the groups that have stopped.
+const GROUP_REPORTS_MAX: usize = 2 * smalti_discovery::GROUPS_MAX;
+
 /// The maximum number of reasons for refused subscriptions that are reported per stream.
 const REFUSALS_MAX: usize = 8;
 
@@ -367,24 +371,67 @@ pub(crate) async fn inspect(
     groups: Option<Vec<GroupId>>,
 ) -> Result<Inspection, LinkError> {
     let mut link = connections.open::<AdminProtocol>(peer).await?;
-    let request = groups.map_or(AdminMessage::Inspect, AdminMessage::InspectGroups);
+    let (reports_max, request) = match groups {
+        Some(groups) => (groups.len(), AdminMessage::InspectGroups(groups)),
+        None => (REPORTS_MAX, AdminMessage::Inspect),
+    };
     link.send(&request).await?;
     let mut inspection = Inspection::default();
-    for _ in 0..REPORTS_MAX {
+    for _ in 0..reports_max {
         let Some(AdminMessage::Report(report)) = link.recv().await? else {
             break;
         };
-        match report {
-            Report::Tag(tag, name) => drop(inspection.tags.insert(tag, name)),
-            Report::Disk(disk) => inspection.disk = Some(disk),
-            Report::Registrar(peers) => inspection.bootstrap_peers = Some(peers),
-            Report::Registered(id, name) => drop(inspection.registered.insert(id, name)),
-            Report::Group(report) => inspection.groups.push(*report),
-            Report::Stream(report) => inspection.streams.push(*report),
-            Report::Function(report) => inspection.functions.push(*report),
-            Report::History(report) => inspection.histories.push(report),
-            Report::Voter(id, name) => drop(inspection.departed_voters.insert(id, name)),
-        }
+        inspection.add(report);
     }
     Ok(inspection)
+}
+
+impl Inspection {
+    /// Adds a report of a peer, which may not have respected the limits.
+    fn add(&mut self, mut report: Report) {
+        let name = match &mut report {
+            Report::Tag(_, name) | Report::Registered(_, name) | Report::Voter(_, name) => {
+                Some(name)
+            }
+            Report::Group(report) => Some(&mut report.name),
+            Report::Stream(report) => Some(&mut report.name),
+            Report::Function(report) => Some(&mut report.name),
+            Report::Disk(_) | Report::Registrar(_) | Report::History(_) => None,
+        };
+        if let Some(name) = name {
+            *name = truncate_name(name);
+        }
+        match report {
+            Report::Tag(tag, name) => drop(self.tags.insert(tag, name)),
+            Report::Disk(disk) => self.disk = Some(disk),
+            Report::Registrar(peers) => self.bootstrap_peers = Some(peers),
+            Report::Registered(id, name) => drop(self.registered.insert(id, name)),
+            Report::Group(_) if self.groups.len() == GROUP_REPORTS_MAX => {}
+            Report::Group(report) => self.groups.push(*report),
+            Report::Stream(report) => self.streams.push(*report),
+            Report::Function(report) => self.functions.push(*report),
+            Report::History(report) => self.histories.push(report),
+            Report::Voter(id, name) => drop(self.departed_voters.insert(id, name)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::wire;
+
+    use super::*;
+
+    #[test]
+    fn a_peer_can_exceed_neither_the_number_of_groups_nor_the_length_of_a_name() {
+        let mut inspection = Inspection::default();
+        let name = Name::from("n".repeat(2 * NAME_LEN_MAX));
+        for _ in 0..=GROUP_REPORTS_MAX {
+            let mut report: Box<GroupReport> = wire::take(&mut &[0; 512][..]).unwrap();
+            report.name = name.clone();
+            inspection.add(Report::Group(report));
+        }
+        assert_eq!(inspection.groups.len(), GROUP_REPORTS_MAX);
+        assert_eq!(inspection.groups[0].name.len(), NAME_LEN_MAX);
+    }
 }

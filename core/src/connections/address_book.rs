@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 pub(crate) const ADDRESSES_PER_PEER_MAX: usize = 8;
 
 /// The maximum number of peers. If the book is full, each new peer evicts another one, if possible
-/// one that has never connected.
+/// one that has never connected or has announced no address.
 const PEERS_MAX: usize = 65_536;
 
 /// The last known addresses of peers, both announced and observed.
@@ -172,8 +172,9 @@ impl AddressBook {
         let mut book = self.lock();
         if book.len() >= PEERS_MAX && !book.contains_key(&peer) {
             // Made-up peers must not evict the addresses of a peer that is in use.
-            let unobserved = book.iter().find(|(_, known)| known.observed.is_none());
-            match unobserved.map(|(peer, _)| *peer) {
+            let is_unused = |it: &KnownAddresses| it.observed.is_none() || it.announced.is_empty();
+            let unused = book.iter().find(|(_, known)| is_unused(known));
+            match unused.map(|(peer, _)| *peer) {
                 Some(evicted) => drop(book.remove(&evicted)),
                 None => drop(book.pop_first()),
             }
@@ -227,7 +228,11 @@ mod tests {
         };
         let many = u32::try_from(PEERS_MAX).unwrap() + 10;
         book.observe(peer(0), address(1));
-        (1..many).for_each(|n| book.set_announced(peer(n), &[address(1)]));
+        book.set_announced(peer(0), &[address(1)]);
+        // Peers that connect without an entry must not make the new entries evict each other.
+        (1..many - 2).for_each(|n| book.observe(peer(n), address(1)));
+        (many - 2..many).for_each(|n| book.set_announced(peer(n), &[address(1)]));
+        assert_eq!(book.addresses(peer(many - 2)), [address(1)]);
         assert_eq!(book.addresses(peer(0)), [address(1)]);
         assert_eq!(book.addresses(peer(many - 1)), [address(1)]);
         assert_eq!(book.lock().len(), PEERS_MAX);

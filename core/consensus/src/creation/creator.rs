@@ -555,6 +555,7 @@ impl Creator {
             peers
                 .unreachable()
                 .into_iter()
+                .take(super::messages::NAMED_MAX)
                 .map(|it| it.0.into())
                 .collect()
         };

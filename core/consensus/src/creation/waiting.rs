@@ -8,7 +8,6 @@ use smalti_base::id::PeerId;
 use smalti_base::text::DisplayText;
 use smalti_base::wire::bounded_list;
 
-use super::list::SEATS_MAX;
 use super::messages::NAMED_MAX;
 use crate::Difference;
 
@@ -21,9 +20,10 @@ pub enum Waiting {
     /// The node has no bootstrap list and is searching for other nodes, for 2 s with mDNS or 16 s
     /// with the DHT.
     Searching,
-    /// No quorum of the bootstrap list is reachable. Holds the unreachable addresses, names or ids.
+    /// No quorum of the bootstrap list is reachable. Holds up to eight of the unreachable
+    /// addresses, names or ids.
     Unreachable(
-        #[serde(deserialize_with = "bounded_list::shared::<_, _, SEATS_MAX>")] Arc<[DisplayText]>,
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")] Arc<[DisplayText]>,
     ),
     /// The bootstrap list resolves to fewer nodes than this value of `bootstrap_expect`.
     Expected(u32),
@@ -31,8 +31,8 @@ pub enum Waiting {
     FirstSync {
         /// The bootstrap peer.
         peer: PeerId,
-        /// The listed peers that this node cannot reach.
-        #[serde(deserialize_with = "bounded_list::shared::<_, _, SEATS_MAX>")]
+        /// Up to eight of the listed peers that this node cannot reach.
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")]
         unreachable: Arc<[DisplayText]>,
     },
     /// This bootstrap peer has started without stored state and is waiting for members of existing

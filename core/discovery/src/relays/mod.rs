@@ -1,9 +1,9 @@
 //! Relay selection, which decides through which relays a node can be reached and announces them.
 //!
 //! A node maintains links to [`RELAYS_MAX`] relays. It never replaces a working link, because that
-//! would interrupt the connections that the relay carries. A free slot goes to a relay with a known
-//! round-trip time, among those to the one with the fewest consecutive failures, and then to the
-//! nearest. A relay that has failed is not tried again until its backoff has expired.
+//! would interrupt the connections that the relay carries. A free slot goes to the relay with the
+//! fewest consecutive failures, and among those to the nearest. An unknown round-trip time counts
+//! as one failure. A relay that has failed is not tried again until its backoff has expired.
 
 #[cfg(test)]
 mod tests;
@@ -205,7 +205,8 @@ impl RelaySelection {
             let best = idle.min_by_key(|(peer, relay)| {
                 let rtt = relay.rtt.map(|rtt| rtt.as_millis() / RTT_STEP_MILLIS);
                 let distance = xor_distance(&self.local, peer);
-                (rtt.is_none(), relay.failures, rtt, distance)
+                let failures = relay.failures.saturating_add(rtt.is_none().into());
+                (failures, rtt.unwrap_or(u128::MAX), distance)
             });
             let Some((&peer, relay)) = best else {
                 return;

@@ -123,6 +123,28 @@ fn near_dead_relays_do_not_exclude_a_distant_working_one() {
 }
 
 #[test]
+fn dead_relays_do_not_exclude_a_new_one_without_a_round_trip_time() {
+    let mut node = RelayClientNode::new(0);
+    let listed = [(1, 10), (2, 10), (3, 10), (4, 10), (5, 0)];
+    let mut pending = VecDeque::from(node.list(&listed));
+    // Each dead relay may fail twice.
+    for _ in 0..=8 {
+        let Some(Output::Connect { link, relay }) = pending.pop_front() else {
+            panic!("no relay is dialled");
+        };
+        if relay == peer(5) {
+            return;
+        }
+        // The dial takes longer than any backoff.
+        while node.machine.poll_timeout().is_some() {
+            pending.extend(node.wait().1);
+        }
+        pending.extend(node.lose(link.0));
+    }
+    panic!("the new relay is not dialled");
+}
+
+#[test]
 fn made_up_relays_do_not_exclude_a_real_one_that_has_failed() {
     let mut node = RelayClientNode::new(0);
     let listed = node.list(&[(1, 0), (2, 0), (3, 0), (4, 10)]);

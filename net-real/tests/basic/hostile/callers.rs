@@ -68,8 +68,7 @@ async fn a_bad_call_ends_only_itself() {
         start(0, &[0xc1], |_| ()),
         start(1, SEVEN, |it| it.function = "other".into()),
         start(2, SEVEN, |it| {
-            it.metadata
-                .extend((0..300).map(|key| (key.to_string(), String::new())));
+            it.metadata.insert("key".into(), "v".repeat(8 << 10));
         }),
         Message::Cancel(99),
         start(3, SEVEN, |_| ()),
@@ -107,6 +106,10 @@ async fn a_protocol_violation_closes_only_its_connection() {
     let violations = [
         vec![start(1, SEVEN, |_| ()), start(1, SEVEN, |_| ())],
         vec![start(u64::MAX, SEVEN, |_| ())],
+        vec![start(0, SEVEN, |it| {
+            it.metadata
+                .extend((0..300).map(|key| (key.to_string(), String::new())));
+        })],
         vec![start(0, &[0; 1_000], |it| it.len = 0)],
         vec![start(0, &[0; SHARED_LEN_MAX + 1], |_| ())],
         vec![Message::Closed { unread: 0 }],
