@@ -30,7 +30,7 @@ pub(super) struct Target {
     pub(super) credentials: GroupCredentials,
     /// The peers that have proved that they are writers.
     writers: BTreeSet<PeerId>,
-    /// Whether the group was selected by its full id or by a key. A name alone is not authenticated.
+    /// Whether the group was selected by its full id or by a key, and not only by its name.
     pub(super) is_pinned: bool,
     /// Whether the group requires tickets, and the user has not decided how to verify them.
     pub(super) has_unchecked_tickets: bool,
