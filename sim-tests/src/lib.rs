@@ -28,7 +28,7 @@ mod values;
 pub mod versions;
 
 use smalti_sim::Coverage;
-use smalti_sim::campaign::{Nodes, Options, Outcome, Scenario};
+use smalti_sim::campaign::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// All scenarios, in listing order.
 pub static SCENARIOS: &[&dyn Scenario] = &[

@@ -48,7 +48,7 @@ use std::process::ExitCode;
 
 use self::driver::{Campaign, UsageError, exit_code, run_arguments};
 use crate::runner::run_seed;
-pub use crate::runner::{Nodes, Options, Outcome, Scenario, Simulated, run_simulation};
+pub use crate::runner::{Excuse, Nodes, Options, Outcome, Scenario, Simulated, run_simulation};
 use crate::shrink::search::ShrunkRun;
 
 /// Runs the command in the arguments of this process. See the [module](self) for an example.

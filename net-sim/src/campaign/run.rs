@@ -54,7 +54,7 @@ impl Campaign<'_> {
             }
             print_totals(name, &tally, out)?;
             seeds += tally.seeds();
-            failures += tally.failed.len() as u64 + check_exemptions(scenario, &tally, out)?;
+            failures += tally.failed.len() as u64 + check_excuses(scenario, &tally, out)?;
             if options.nodes.is_none() && tally.seeds() >= SAMPLE_SIZE_MIN {
                 failures += check_required_points(scenario, &tally, out)?;
             }
@@ -134,33 +134,32 @@ fn check_required_points(
     Ok(unreached)
 }
 
-/// Prints how many seeds have reached each exemption, and returns the number of exemptions that
-/// exceed their limit.
-fn check_exemptions(
-    scenario: &dyn Scenario,
-    tally: &Tally,
-    out: &mut impl Write,
-) -> io::Result<u64> {
-    let seeds = tally.seeds();
+/// Prints how often each excuse was applied, and returns the number of excuses that exceed their
+/// limit.
+fn check_excuses(scenario: &dyn Scenario, tally: &Tally, out: &mut impl Write) -> io::Result<u64> {
+    let name = scenario.name();
     let mut excessive = 0;
-    for (point, limit_ppm) in scenario.exemptions() {
-        let exempt = tally.coverage.count(point);
-        let is_excessive = seeds >= SAMPLE_SIZE_MIN
-            && exempt.saturating_mul(1_000_000) > seeds.saturating_mul(u64::from(*limit_ppm));
-        excessive += u64::from(is_excessive);
-        let status = if is_excessive {
-            "too often, failed"
-        } else {
-            "allowed"
+    for excuse in scenario.excuses() {
+        let (excused, all) = match excuse.out_of {
+            Some(point) => (tally.totals.count(excuse.name), tally.totals.count(point)),
+            None => (tally.coverage.count(excuse.name), tally.seeds()),
         };
-        if exempt > 0 {
+        let unit = excuse.out_of.unwrap_or("seeds");
+        let percent = 100.0 * excused as f64 / all.max(1) as f64;
+        writeln!(
+            out,
+            "{name}: excused {excused} of {all} {unit} ({percent:.2}%): {} ({})",
+            excuse.name, excuse.basis
+        )?;
+        if tally.seeds() >= SAMPLE_SIZE_MIN
+            && excused.saturating_mul(1_000_000) > all.saturating_mul(excuse.limit_ppm.into())
+        {
             writeln!(
                 out,
-                "{}: {exempt} of {seeds} seeds were exempt from some checks ({status}; the limit \
-                 is {}%): {point}",
-                scenario.name(),
-                f64::from(*limit_ppm) / 10_000.0,
+                "{name} failed, because this excuse may apply to at most {}%",
+                f64::from(excuse.limit_ppm) / 10_000.0,
             )?;
+            excessive += 1;
         }
     }
     Ok(excessive)

@@ -44,6 +44,9 @@ pub(super) fn shrink(
             shrunk.operations_before,
             shrunk.runs,
         )?;
+        for line in run_seed(scenario, seed, &replay.options).generated {
+            writeln!(out, "{line}")?;
+        }
         writeln!(out, "{}failed: {}", shrunk.faults, shrunk.cause)?;
         let command = campaign.replay_command(scenario, seed, arguments.shape);
         writeln!(out, "replay: {command} --schedule {}", file.display())?;

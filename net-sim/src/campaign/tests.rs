@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::arguments::Shape;
-use super::{Campaign, Nodes, Options, Outcome, Scenario, run_arguments};
+use super::{Campaign, Excuse, Nodes, Options, Outcome, Scenario, run_arguments};
 use crate::time::SimTime;
 use crate::trace::{EventKind, Trace};
 use crate::{Coverage, NodeIndex};
@@ -302,8 +302,17 @@ fn a_seed_that_fails_or_panics_the_same_way_twice_fails_the_check() {
     assert!(!text.contains("not deterministic"), "{text}");
 }
 
-/// A scenario that exempts every tenth run from its checks, with a configurable limit.
-struct Excused(&'static [(&'static str, u32)]);
+/// A scenario that excuses five of its 20 writes in every tenth run.
+struct Excused(&'static [Excuse]);
+
+const fn excuse(out_of: Option<&'static str>, limit_ppm: u32) -> Excuse {
+    Excuse {
+        name: "an excuse",
+        basis: "a timeout",
+        out_of,
+        limit_ppm,
+    }
+}
 
 impl Scenario for Excused {
     fn name(&self) -> &'static str {
@@ -326,7 +335,7 @@ impl Scenario for Excused {
         &["a seed below 1,000"]
     }
 
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
+    fn excuses(&self) -> &'static [Excuse] {
         self.0
     }
 
@@ -335,6 +344,7 @@ impl Scenario for Excused {
         outcome
             .coverage
             .reach_times("an excuse", 5 * u64::from(seed.is_multiple_of(10)));
+        outcome.coverage.reach_times("writes", 20);
         if seed < 1_000 {
             outcome.coverage.reach("a seed below 1,000");
         }
@@ -343,26 +353,34 @@ impl Scenario for Excused {
 }
 
 #[test]
-fn campaign_fails_if_too_many_runs_are_exempt() {
+fn campaign_prints_excuses_and_fails_if_one_is_too_frequent() {
     let run = |limit, line: &str| {
         let mut out = Vec::new();
         let arguments = line.split_whitespace().map(OsString::from);
         let code = run_arguments(arguments, &[&Excused(limit)], &mut out).unwrap();
         (code, String::from_utf8(out).unwrap())
     };
-    let (code, text) = run(
-        &[("an excuse", 100_000)],
-        "campaign run excused --seeds 0..1000",
-    );
-    assert_eq!(code, 0, "{text}");
-    assert!(text.contains("100 of 1000 seeds"), "{text}");
-    let few = &[("an excuse", 99_000)];
-    let (code, text) = run(few, "campaign run excused --seeds 0..1000");
-    assert_eq!(code, 1, "{text}");
-    assert!(text.contains("too often"), "{text}");
-    // A campaign of fewer than 1,000 seeds may exceed the limit by chance, so it passes.
-    let (code, text) = run(few, "campaign run excused --seeds 0..900");
-    assert_eq!(code, 0, "{text}");
+    const OF_SEEDS: [Excuse; 2] = [excuse(None, 100_000), excuse(None, 99_000)];
+    const OF_WRITES: [Excuse; 2] = [
+        excuse(Some("writes"), 25_000),
+        excuse(Some("writes"), 24_000),
+    ];
+    for (excuses, share) in [
+        (&OF_SEEDS, "100 of 1000 seeds (10.00%)"),
+        (&OF_WRITES, "500 of 20000 writes (2.50%)"),
+    ] {
+        let (sufficient, exceeded) = excuses.split_at(1);
+        let (code, text) = run(sufficient, "campaign run excused --seeds 0..1000");
+        assert_eq!(code, 0, "{text}");
+        let line = format!("excused {share}: an excuse (a timeout)");
+        assert!(text.contains(&line), "{text}");
+        let (code, text) = run(exceeded, "campaign run excused --seeds 0..1000");
+        assert_eq!(code, 1, "{text}");
+        assert!(text.contains("may apply to at most"), "{text}");
+        // A campaign of fewer than 1,000 seeds may exceed the limit by chance, so it passes.
+        let (code, text) = run(exceeded, "campaign run excused --seeds 0..900");
+        assert_eq!(code, 0, "{text}");
+    }
 }
 
 #[test]

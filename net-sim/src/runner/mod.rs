@@ -1,5 +1,6 @@
 //! Runs many seeds in parallel, for both `check` and campaigns.
 
+mod excuse;
 mod milestones;
 mod replay;
 mod scenario;
@@ -15,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+pub use self::excuse::Excuse;
 pub(crate) use self::milestones::{Milestone, Milestones};
 pub(crate) use self::replay::Replay;
 pub use self::scenario::{Nodes, Options, Outcome, Scenario, run_seed};

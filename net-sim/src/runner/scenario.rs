@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Excuse;
 use crate::Coverage;
 use crate::cluster::OperationId;
 use crate::cluster::panics::catch;
@@ -40,12 +41,8 @@ pub trait Scenario: Sync {
         &[]
     }
 
-    /// Returns the exemptions of the scenario. An exemption is a coverage point that causes a run
-    /// to skip some checks. The default is none.
-    ///
-    /// Each exemption has a limit on the share of runs that may reach it, in parts per million. A
-    /// campaign of at least 1,000 seeds fails if a limit is exceeded.
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
+    /// Returns the excuses that the checks of the scenario can apply. The default is none.
+    fn excuses(&self) -> &'static [Excuse] {
         &[]
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Tally {
     pub(crate) cpu_time: Duration,
     /// The number of seeds that reached each coverage point.
     pub(crate) coverage: Coverage,
+    /// The number of times that each coverage point was reached, in all seeds together.
+    pub(crate) totals: Coverage,
     /// The number of injected faults whose effects were counted. Repairs are excluded.
     pub(crate) faults: u64,
     /// The number of faults in `faults` that had no effect.
@@ -64,6 +66,7 @@ impl Tally {
         self.events += outcome.trace.events();
         self.simulated += outcome.simulated;
         self.coverage.add_once(&outcome.coverage);
+        self.totals.add(&outcome.coverage);
         let known = outcome.faults.iter().zip(&outcome.effects);
         for (_, effect) in known.filter(|(fault, _)| fault.is_disruptive()) {
             self.faults += 1;

@@ -12,7 +12,7 @@ use super::plan::{MEMBERS_MAX, RaftPlan};
 use super::settle::{heal, wait_until_settled};
 use super::{history, peers, rare, sparse};
 use crate::sans_io::EventLoop;
-use crate::{Nodes, Options, Outcome, Scenario};
+use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// One in this many runs also passes its history to the linearizability checker.
 const CROSS_CHECK_EVERY: u64 = 32;
@@ -46,7 +46,7 @@ impl Scenario for RaftChaos {
         rare::OF_LIMITS
     }
 
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
+    fn excuses(&self) -> &'static [Excuse] {
         rare::EXCUSES
     }
 

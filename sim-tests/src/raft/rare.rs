@@ -1,5 +1,7 @@
 //! The coverage points of the Raft scenarios: important states that runs rarely reach.
 
+use crate::Excuse;
+
 pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with uncommitted entries";
 pub(super) const TRUNCATED: &str = "conflicting entries were truncated";
 pub(super) const RESTORED: &str = "a snapshot was installed";
@@ -169,12 +171,20 @@ pub(super) const OF_SMALL: &[&str] = &[
     RECOVERED,
 ];
 
-/// The coverage points that exempt a run from the liveness check, each with its maximum frequency
-/// in runs per million.
-pub(super) const EXCUSES: &[(&str, u32)] = &[
-    (CAUGHT_IN_CHANGE, 5_000),
-    (AVAILABILITY_UNCLEAR, 10_000),
-    (TOO_FEW_TO_CREATE, 10_000),
-    (MAJORITY_LOST, 10_000),
-    (RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
+/// The situations that exempt a run from the liveness check.
+pub(super) const EXCUSES: &[Excuse] = &[
+    without_majority(CAUGHT_IN_CHANGE, 5_000),
+    without_majority(AVAILABILITY_UNCLEAR, 10_000),
+    without_majority(TOO_FEW_TO_CREATE, 10_000),
+    without_majority(MAJORITY_LOST, 10_000),
+    without_majority(RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
 ];
+
+const fn without_majority(name: &'static str, limit_ppm: u32) -> Excuse {
+    Excuse {
+        name,
+        basis: "assumption 3",
+        out_of: None,
+        limit_ppm,
+    }
+}

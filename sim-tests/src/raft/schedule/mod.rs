@@ -24,7 +24,7 @@ use self::player::SchedulePlayer;
 use self::setup::ScheduleSetup;
 use super::chaos::{RaftChaos, run_cluster};
 use super::rare;
-use crate::{Nodes, Options, Outcome, Scenario};
+use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// The scenario `raft-small`, which runs the [`RaftSchedule`] of each seed.
 pub struct Small;
@@ -54,7 +54,7 @@ impl Scenario for Small {
         rare::OF_LIMITS
     }
 
-    fn exemptions(&self) -> &'static [(&'static str, u32)] {
+    fn excuses(&self) -> &'static [Excuse] {
         rare::EXCUSES
     }
 
