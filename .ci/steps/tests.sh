@@ -4,6 +4,10 @@
 # The packages whose tests all run in `slow_tests`, so that `long_tests` need not optimise them.
 readonly WITHOUT_LONG_TESTS=(--exclude=smalti-{base,discovery,messaging,consensus,collections,core,sim})
 
+# The ignored tests of those packages that a guarantee names.
+readonly GUARANTEE_TESTS=(a_partial_partition_stops_only_the_members_without_the_leader
+    recorded_faults_replay_without_the_plan)
+
 # The README's first command.
 quickstart() {
     cargo run --locked -p smalti-examples
@@ -16,6 +20,16 @@ quick_tests() {
         echo "the tests have passed, but these lines look like failures" >&2
         return 1
     fi
+}
+
+# Runs the tests of guarantees that neither `quick_tests` nor `long_tests` runs.
+guarantee_tests() {
+    cargo test --locked --tests -- --ignored "${GUARANTEE_TESTS[@]}" >"$LOGS/guarantee_tests" 2>&1 ||
+        { cat "$LOGS/guarantee_tests" && return 1; }
+    local test
+    for test in "${GUARANTEE_TESTS[@]}"; do
+        grep "::$test \.\.\. ok$" "$LOGS/guarantee_tests"
+    done
 }
 
 # Builds the binaries for the following steps. Including an example gives the dependencies the same
@@ -37,11 +51,6 @@ long_tests() {
     programs
     SMALTI_TIER=long cargo test "${LONG[@]}" "${WITHOUT_LONG_TESTS[@]}" --no-fail-fast --tests \
         -- --include-ignored --skip a_buggy_service_fails 2>&1 | tee "$LOGS/long_tests"
-}
-
-# Runs the CLI against real nodes, which is a cheap part of `long_tests`.
-cli_tests() {
-    cargo test "${LONG[@]}" --test cli 2>&1 | tee "$LOGS/cli_tests"
 }
 
 # Runs the examples of the API reference, the README and the book.
@@ -110,7 +119,7 @@ book_loops() {
 # The steps overlap, so the sum of their counts would be misleading.
 counts() {
     local name
-    for name in quick_tests cli_tests slow_tests long_tests doctests; do
+    for name in quick_tests guarantee_tests slow_tests long_tests doctests; do
         [[ -e $LOGS/$name ]] || continue
         awk -v name="$name" '/^test result:/ { passed += $4; failed += $6 }
             END { printf "%s: %d passed, %d failed\n", name, passed, failed }' "$LOGS/$name"

@@ -573,23 +573,90 @@ fn messages_that_the_book_explains_exist() {
 
 /// The last cell of each row on the page of guarantees names the tests that check the guarantee.
 #[test]
-fn every_guarantee_names_an_existing_test() {
-    let page = "docs/src/guarantees.md";
-    let page = fs::read_to_string(root().join(page)).expect("the page should exist");
+fn every_guarantee_names_a_test_that_the_default_steps_run() {
+    let read = |path| fs::read_to_string(root().join(path)).expect("the file should exist");
+    let page = read("docs/src/guarantees.md");
+    let default_steps = shell_array(&read(".ci/run"), "DEFAULT_STEPS");
+    let is_default = |step: &str| default_steps.iter().any(|it| it == step);
+    let steps = read(".ci/steps/tests.sh");
+    let excluded = shell_array(&steps, "WITHOUT_LONG_TESTS");
+    let listed = shell_array(&steps, "GUARANTEE_TESTS");
     let sources = files(".", &[".rs"]);
+
+    // Returns whether the default steps run a function, or `None` if it does not exist.
+    let is_run = |test: &str| {
+        let definition = format!("fn {test}(");
+        let (file, (before, _)) = sources
+            .iter()
+            .find_map(|file| Some((file, file.text.split_once(&definition)?)))?;
+        let attributes = before.lines().rev().map(str::trim);
+        let attributes = attributes.skip_while(|line| !line.ends_with(']') && !line.ends_with('}'));
+        let attributes: Vec<&str> = attributes
+            .take_while(|line| line.starts_with("#["))
+            .collect();
+        let has = |name| {
+            attributes
+                .iter()
+                .any(|attribute| attribute.starts_with(name))
+        };
+        let step = if !excluded.contains(&package_of(&file.path)) {
+            "long_tests"
+        } else if has("#[ignore") && listed.iter().any(|it| it == test) {
+            "guarantee_tests"
+        } else if has("#[ignore") || has("#[cfg(feature") {
+            "slow_tests"
+        } else {
+            "quick_tests"
+        };
+        Some((has("#[test]") || has("#[tokio::test")) && is_default(step))
+    };
     let is_header = |line: &str| line == "| Guarantee | Test |" || line.starts_with("| ---");
     let is_row = |line: &&str| line.starts_with('|') && !is_header(line);
     let rows: Vec<&str> = page.lines().filter(is_row).collect();
     assert!(rows.len() > 10, "the tables are missing");
     for row in rows {
         let cell = row.rsplit('|').nth(1).unwrap_or_default();
-        assert!(names(cell).next().is_some(), "no test is named in {row}");
-        for test in names(cell) {
-            let definition = format!("fn {test}(");
-            let exists = sources.iter().any(|file| file.text.contains(&definition));
-            assert!(exists, "a guarantee names {test}, which does not exist");
-        }
+        let tests = names(cell).map(|test| {
+            is_run(test).unwrap_or_else(|| panic!("a guarantee names {test}, which does not exist"))
+        });
+        let is_tested = Vec::from_iter(tests).contains(&true);
+        assert!(
+            is_tested,
+            "the default steps of .ci/run run no test of {row}"
+        );
     }
+}
+
+/// Returns the words of the array `name` in a shell script. A word of the form
+/// `--exclude=prefix{a,b}` becomes `prefixa` and `prefixb`.
+fn shell_array(script: &str, name: &str) -> Vec<String> {
+    let (_, rest) = script
+        .split_once(&format!("{name}=("))
+        .expect("the array should exist");
+    let (words, _) = rest.split_once(')').expect("the array should end");
+    let expand = |word: &str| match word.trim_start_matches("--exclude=").split_once('{') {
+        Some((prefix, list)) => list
+            .trim_end_matches('}')
+            .split(',')
+            .map(|it| format!("{prefix}{it}"))
+            .collect(),
+        None => vec![word.trim_start_matches("--exclude=").to_owned()],
+    };
+    words.split_whitespace().flat_map(expand).collect()
+}
+
+/// Returns the name of the package that contains the file `path`.
+fn package_of(path: &str) -> String {
+    let mut folders = Path::new(path).ancestors();
+    let manifest =
+        folders.find_map(|it| fs::read_to_string(root().join(it).join("Cargo.toml")).ok());
+    let manifest = manifest.expect("a source file should be inside a package");
+    let name = manifest
+        .lines()
+        .find_map(|line| line.strip_prefix("name = "));
+    name.expect("a package should have a name")
+        .trim_matches('"')
+        .to_owned()
 }
 
 /// Rejects project-specific jargon that has a standard equivalent.

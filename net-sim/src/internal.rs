@@ -20,3 +20,10 @@ pub use crate::{
     shrink::search::ShrunkRun,
     stopwatch::Stopwatch,
 };
+
+/// Lowers the number of groups that each node of `simulation` can join.
+#[must_use]
+pub const fn with_groups_max(mut simulation: crate::Simulation, max: usize) -> crate::Simulation {
+    simulation.groups_max = Some(max);
+    simulation
+}

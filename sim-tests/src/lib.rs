@@ -4,6 +4,8 @@
 //! during and after the run. Each run is a deterministic function of its seed.
 
 #[cfg(feature = "all-scenarios")]
+pub mod api;
+#[cfg(feature = "all-scenarios")]
 pub mod cluster;
 #[cfg(feature = "all-scenarios")]
 pub mod deployments;
@@ -34,6 +36,14 @@ use smalti_sim::campaign::{Excuse, Nodes, Options, Outcome, Scenario};
 pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &system::System,
+    #[cfg(feature = "all-scenarios")]
+    &api::ALL,
+    #[cfg(feature = "all-scenarios")]
+    &api::COLLECTIONS,
+    #[cfg(feature = "all-scenarios")]
+    &api::LEASES,
+    #[cfg(feature = "all-scenarios")]
+    &api::GUEST,
     #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,
     #[cfg(feature = "all-scenarios")]

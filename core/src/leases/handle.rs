@@ -5,6 +5,7 @@ use std::fmt;
 use std::ops::{Deref, RangeBounds};
 use std::sync::Arc;
 
+use futures_util::future::{OptionFuture, join};
 use serde::Serialize;
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::StoreId;
@@ -407,6 +408,7 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// # Errors
     /// Fails if this node has the last durable copy, or if the remaining voters would lack a
     /// reachable majority. The leases are released in any case, and the call can be repeated.
+    /// To acquire keys after an error, open the leases again.
     ///
     /// # Cancel safety
     /// If the future is dropped, the leases are still released. Call `leave` again to make sure
@@ -421,7 +423,11 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// # Ok(()) }
     /// ```
     pub async fn leave(&self) -> Result<(), Error> {
-        self.task.close().await;
+        // The node may remain a member, so a later open must not share a closed session. Such an
+        // open may also have started the current session after an earlier attempt to leave.
+        let current = self.inner.take_wrapper::<LeaseTaskHandle>();
+        let close_current = OptionFuture::from(current.as_deref().map(LeaseTaskHandle::close));
+        join(self.task.close(), close_current).await;
         self.inner.leave().await
     }
 }

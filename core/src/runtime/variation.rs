@@ -26,6 +26,9 @@ pub struct Variation {
     pub small_state_len: Option<usize>,
     /// The number of messages in the queue of a stream's producer or consumer.
     pub queue_len: Option<usize>,
+    /// Lowers the number of groups that a node can join. An application would notice this limit, so
+    /// only Smalti's own tests set it.
+    pub groups_max: Option<usize>,
 }
 
 impl Variation {

@@ -183,6 +183,12 @@ impl Tasks {
         TaskGuard::new(self.running.clone())
     }
 
+    /// Returns the number of running tasks of this owner and its descendants.
+    #[cfg(feature = "testing")]
+    pub(crate) fn count(&self) -> usize {
+        *self.running.count.borrow()
+    }
+
     /// Cancels the tasks without waiting for them.
     pub(crate) fn cancel(&self) {
         self.cancelled.cancel();

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::arguments::ShrinkArguments;
 use super::{Campaign, Options, Scenario, ShrunkRun, UsageError, run_seed};
+use crate::faults::FaultSchedule;
 use crate::runner::Replay;
 use crate::shrink::search::search;
 
@@ -47,7 +48,11 @@ pub(super) fn shrink(
         for line in run_seed(scenario, seed, &replay.options).generated {
             writeln!(out, "{line}")?;
         }
-        writeln!(out, "{}failed: {}", shrunk.faults, shrunk.cause)?;
+        // A scenario whose faults are operations has no schedule.
+        if shrunk.faults != FaultSchedule::default() {
+            write!(out, "{}", shrunk.faults)?;
+        }
+        writeln!(out, "failed: {}", shrunk.cause)?;
         let command = campaign.replay_command(scenario, seed, arguments.shape);
         writeln!(out, "replay: {command} --schedule {}", file.display())?;
     }

@@ -127,6 +127,8 @@ pub struct Simulation {
     pub(super) has_tokio_timers: bool,
     pub(super) has_stable_keys: bool,
     has_production_settings: bool,
+    /// The lowered number of groups that a node can join.
+    pub(crate) groups_max: Option<usize>,
     pub(super) warm_start: Option<WarmStart>,
     pub(super) script: Option<Script>,
     pub(super) duration: Duration,
@@ -176,6 +178,7 @@ impl Simulation {
             has_tokio_timers: true,
             has_stable_keys: false,
             has_production_settings: false,
+            groups_max: None,
             warm_start: None,
             script: None,
             duration: DURATION_DEFAULT,
@@ -258,11 +261,13 @@ impl Simulation {
 
     /// Returns the settings that this seed uses instead of the production defaults.
     pub(crate) fn variation(&self) -> Variation {
-        if self.has_production_settings {
+        let mut variation = if self.has_production_settings {
             Variation::default()
         } else {
             variation::generate(&Streams::new(self.seed))
-        }
+        };
+        variation.groups_max = self.groups_max;
+        variation
     }
 
     /// Places the host `name` behind a NAT, which translates its port and filters incoming packets.

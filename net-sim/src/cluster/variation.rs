@@ -34,6 +34,7 @@ pub(crate) fn describe(variation: &Variation) -> Vec<String> {
         show("chunk_len", variation.chunk_len),
         show("small_state_len", variation.small_state_len),
         show("queue_len", variation.queue_len),
+        show("groups_max", variation.groups_max),
     ];
     all.into_iter().flatten().collect()
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use smalti_base::error::Error;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::sync::IgnorePoison;
 use smalti_consensus::{Generation, Input, LeadershipPreference, Retention, TransferError};
 
 use super::commands::SendMode;
@@ -353,6 +354,13 @@ impl GroupAdmin {
                 }
             });
         result
+    }
+
+    /// Removes the object that the handles of a higher layer share, so that the next handle creates
+    /// a new one.
+    pub(crate) fn take_wrapper<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        let wrapper = self.membership.wrapper.lock().ignore_poison().take();
+        wrapper?.upgrade()?.downcast().ok()
     }
 
     /// Leaves the group permanently, and deletes this node's copy of its data.

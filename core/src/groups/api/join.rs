@@ -190,8 +190,11 @@ impl JoinOptions {
         // registered there.
         let name = registration.name.clone();
         let is_leaf = machine.is_leaf();
-        let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf)
-            .map_err(|error| context("failed to announce the group", error))?;
+        let groups_max = node.tasks.runtime().variation().groups_max;
+        let groups_max = groups_max.unwrap_or(smalti_discovery::GROUPS_MAX);
+        let announcement =
+            Announcement::new(node.discovery.clone(), group, name, is_leaf, groups_max)
+                .map_err(|error| context("failed to announce the group", error))?;
         let key = self.key.clone();
         let multiplexer = node.multiplexer.clone();
         multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);

@@ -83,6 +83,8 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) multiplexer: BondMultiplexer,
     pub(in crate::groups) gates: Gates,
     pub(in crate::groups) creation: Creation,
+    #[cfg(feature = "testing")]
+    creation_tasks: Tasks,
     pub(in crate::groups) resources: Arc<NodeResources>,
     pub(in crate::groups) skipped: SkippedEntries,
     pub(in crate::groups) departure_window: Duration,
@@ -166,7 +168,14 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     let connections = setup.connections;
     let discovery = setup.discovery;
     let name = setup.name.clone();
-    let creation = Creation::start(&tasks, connections, discovery, name, setup.creation);
+    let creation_tasks = tasks.child();
+    let creation = Creation::start(
+        &creation_tasks,
+        connections,
+        discovery,
+        name,
+        setup.creation,
+    );
     let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
     let groups = Groups(Arc::new(GroupsShared {
         tasks: tasks.clone(),
@@ -181,6 +190,8 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         multiplexer,
         gates: setup.gates.clone(),
         creation,
+        #[cfg(feature = "testing")]
+        creation_tasks,
         resources: Arc::new(NodeResources::new(setup.store, cache_bytes)),
         skipped: setup.skipped,
         default_config: setup.consensus,
@@ -570,6 +581,13 @@ impl Groups {
 
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.0.tasks
+    }
+
+    /// Returns the number of running tasks, without those that serve the bootstrap peers. Those
+    /// depend on the other nodes and not on the groups of this node.
+    #[cfg(feature = "testing")]
+    pub(crate) fn task_count(&self) -> usize {
+        self.0.tasks.count() - self.0.creation_tasks.count()
     }
 
     pub(in crate::groups) fn rng(&self) -> ChaCha8Rng {

@@ -17,13 +17,18 @@ pub(in crate::groups) struct Announcement {
 }
 
 impl Announcement {
-    /// Lists `group` without a generation.
+    /// Lists `group` without a generation, unless the node already lists `groups_max` groups.
     pub(in crate::groups) fn new(
         discovery: Discovery,
         group: GroupId,
         name: Name,
         is_leaf: bool,
+        groups_max: usize,
     ) -> Result<Self, Error> {
+        if discovery.me().groups().len() >= groups_max {
+            let message = format!("this node has joined the maximum of {groups_max} groups");
+            return Err(Error::new(ErrorKind::LimitExceeded, message));
+        }
         let info = GroupInfo {
             generation: None,
             is_leaf,

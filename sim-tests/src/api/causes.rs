@@ -1,0 +1,261 @@
+//! The oracles that apply to every call: each error has a cause, and each call ends in time.
+
+use std::time::Duration;
+
+use smalti::ErrorKind;
+use smalti::collections::Stopped;
+
+use super::actions::NodeAction;
+use super::context::FAILOVER;
+use super::excuses::Finding;
+use super::journal::{
+    CallFailure, CallRecord, CallResult, Declaration, HandleIndex, HandleRecord, HandleRole,
+    Journal, Method, Period, ProcessIndex, Stamp,
+};
+
+/// The default of `graceful_departure_window`.
+const DEPARTURE_WINDOW: Duration = Duration::from_secs(15);
+/// The time within which a member must come online if nothing prevents that.
+const ONLINE_WITHIN: Duration = FAILOVER;
+
+/// The kinds of errors that the worlds must reach, each with its coverage point.
+pub(super) const ERROR_KINDS: [(ErrorKind, &str); 8] = [
+    (ErrorKind::AlreadyExists, "error: AlreadyExists"),
+    (ErrorKind::PermissionDenied, "error: PermissionDenied"),
+    (ErrorKind::FailedPrecondition, "error: FailedPrecondition"),
+    (ErrorKind::Incompatible, "error: Incompatible"),
+    (ErrorKind::LimitExceeded, "error: LimitExceeded"),
+    (ErrorKind::Unavailable, "error: Unavailable"),
+    (ErrorKind::TimedOut, "error: TimedOut"),
+    (ErrorKind::Stopped, "error: Stopped"),
+];
+
+impl Journal {
+    /// Checks that the result and the duration of a call have a cause.
+    pub(super) fn check_call(&self, call: &CallRecord) -> Finding {
+        self.check_duration(call)?;
+        if self.process(call.process).is_guest {
+            // The lack of credentials explains every error and every wait.
+            return Ok(None);
+        }
+        match &call.result {
+            CallResult::Failed(failure) => self.check_failure(call, failure),
+            _ if call.method == Method::OpenOnline && call.period.length() > ONLINE_WITHIN => {
+                let period = call
+                    .period
+                    .until
+                    .minus(ONLINE_WITHIN)
+                    .until(call.period.until);
+                self.check_unavailability(call, period).map_err(|()| {
+                    format!(
+                        "a member does not come online without a cause: {}",
+                        self.describe(call)
+                    )
+                })
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Checks that a call of the application explains why a handle has stopped.
+    pub(super) fn check_stop(&mut self, handle: HandleIndex, reason: &Stopped) {
+        let now = self.stamp();
+        let handle = self.handle(handle);
+        let process = self.process(handle.process);
+        if !process.is_guest
+            && !self.explains_stop(handle.process, handle.period.from.until(now), reason)
+        {
+            let node = process.node;
+            self.fail(format!("a handle has stopped although no call of the application explains that: {reason} (on n{node})"));
+        }
+    }
+
+    fn explains_stop(&self, process: ProcessIndex, lifetime: Period, reason: &Stopped) -> bool {
+        match reason {
+            Stopped::ShutDown => self.process(process).stopped <= lifetime.until,
+            // An in-memory member leaves when its node shuts down.
+            Stopped::Left
+                if !self.setup.is_durable && self.process(process).stopped <= lifetime.until =>
+            {
+                true
+            }
+            Stopped::Left => self.first_departure(process, lifetime).is_some(),
+            // A node that has missed a deletion can open the deleted generation much later.
+            Stopped::Deleted => self
+                .first_deletion(Stamp::default().until(lifetime.until))
+                .is_some(),
+            _ => self
+                .first_mistyped_member()
+                .is_some_and(|at| at <= lifetime.until),
+        }
+    }
+
+    /// Returns the documented limit on the duration of a call, if it has one.
+    pub(super) fn limit_of(&self, call: &CallRecord) -> Option<Duration> {
+        let timeout = self.setup.nodes[self.process(call.process).node].command_timeout();
+        let is_client = call
+            .handle
+            .is_some_and(|it| self.handle(it).role == HandleRole::Client);
+        Some(match call.method {
+            Method::OpenOnline | Method::Acquire | Method::Watch => return None,
+            Method::Open | Method::Read if is_client => timeout,
+            // This is the query timeout.
+            Method::Read => Duration::from_secs(2),
+            // An open waits until the node's previous member has left.
+            Method::Open | Method::OpenUnrelated | Method::Leave | Method::Shutdown => {
+                DEPARTURE_WINDOW
+            }
+            Method::Host => Duration::ZERO,
+            // These are two election timeouts of the slowest node.
+            Method::Transfer | Method::FutileTransfer => Duration::from_secs(6),
+            Method::Inspect | Method::Admin(_) => Duration::from_secs(30),
+            Method::Write
+            | Method::Removal
+            | Method::Delete
+            | Method::TryAcquire
+            | Method::Release => 2 * timeout,
+        })
+    }
+
+    fn check_duration(&self, call: &CallRecord) -> Result<(), String> {
+        let Some(limit) = self.limit_of(call) else {
+            return Ok(());
+        };
+        // A frozen process cannot notice that a timeout has expired.
+        let node = self.process(call.process).node;
+        let freezes = self
+            .faults
+            .iter()
+            .filter(|it| it.node == node && it.action == NodeAction::Freeze);
+        let freezes = freezes.filter(|freeze| freeze.period.overlaps(call.period));
+        let frozen: Duration = freezes.map(|freeze| freeze.period.length()).sum();
+        if call.period.length() <= limit + frozen + self.propagation() {
+            return Ok(());
+        }
+        Err(format!(
+            "{:?} outlasts its limit, which is documented as {limit:?}: {}",
+            call.method,
+            self.describe(call)
+        ))
+    }
+
+    fn check_failure(&self, call: &CallRecord, failure: &CallFailure) -> Finding {
+        let handle = call.handle.map(|handle| self.handle(handle));
+        let begin = handle.map_or(call.period.from, |handle| handle.period.from);
+        let lifetime = begin.until(call.period.until);
+        let mut reasons = [Stopped::ShutDown, Stopped::Left, Stopped::Deleted].into_iter();
+        let reason = reasons.find(|reason| failure.message.contains(&reason.to_string()));
+        let explained = |is_explained: bool| if is_explained { Ok(None) } else { Err(()) };
+        let finding = match failure.kind {
+            _ if reason.is_some() => {
+                explained(reason.is_some_and(|it| self.explains_stop(call.process, lifetime, &it)))
+            }
+            ErrorKind::AlreadyExists => explained(self.has_rival(call)),
+            ErrorKind::Incompatible if handle.is_some_and(is_mistyped) => Ok(None),
+            ErrorKind::LimitExceeded if call.method == Method::Write => {
+                explained(self.setup.has_small_disks && self.map.has_large_values)
+            }
+            // The guest's groups are legitimate once it has a ticket.
+            ErrorKind::LimitExceeded => {
+                explained(self.admitted.is_some_and(|at| at <= call.period.until))
+            }
+            _ if call.method == Method::FutileTransfer => Ok(None),
+            // A durable member retains the last copy.
+            ErrorKind::FailedPrecondition
+                if call.method == Method::Leave
+                    && self.setup.is_durable
+                    && !self.has_successor(call) =>
+            {
+                Ok(None)
+            }
+            ErrorKind::Unavailable
+            | ErrorKind::TimedOut
+            | ErrorKind::FailedPrecondition
+            | ErrorKind::Stopped => self.check_unavailability(call, call.period),
+            _ => self.excuse_loss(call.period).map(Some).ok_or(()),
+        };
+        finding.map_err(|()| {
+            format!(
+                "{:?} fails with {:?} without a cause: {}: {}",
+                call.method,
+                failure.kind,
+                failure.message,
+                self.describe(call)
+            )
+        })
+    }
+
+    /// Checks that a call or a fault explains why the group did not serve `call` in `period`.
+    fn check_unavailability(
+        &self,
+        call: &CallRecord,
+        period: Period,
+    ) -> Result<Option<crate::Excuse>, ()> {
+        let handle = call.handle.map(|handle| self.handle(handle));
+        let has_ended = match handle {
+            Some(handle) => self.end_of(handle) < period.until,
+            None => {
+                self.process(call.process).stopped <= period.until
+                    || self.first_deletion(period).is_some()
+            }
+        };
+        let needs_writer = handle.is_some_and(|handle| handle.role != HandleRole::Writer);
+        // A strong read does not wait for the creation of the group, or for catching up.
+        let is_early = matches!(call.method, Method::Read | Method::Watch)
+            && handle.is_some_and(|it| it.role != HandleRole::Client && it.online > period.from);
+        let races = call.method == Method::Transfer && self.changes_members(period);
+        if has_ended
+            || is_early
+            || races
+            || (needs_writer && !self.has_writer(period))
+            || handle.is_some_and(is_mistyped)
+        {
+            return Ok(None);
+        }
+        self.excuse_outage(period).map(Some).ok_or(())
+    }
+
+    /// Returns whether a writer on another node could have taken the data of a leaving member.
+    fn has_successor(&self, leave: &CallRecord) -> bool {
+        let node = self.process(leave.process).node;
+        self.writer_nodes(leave.period)
+            .iter()
+            .any(|other| *other != node)
+    }
+
+    /// Returns whether a member was opened or ended shortly before or during `period`.
+    fn changes_members(&self, period: Period) -> bool {
+        let period = period.from.minus(self.propagation()).until(period.until);
+        self.handles.iter().any(|handle| {
+            let end = self.end_of(handle);
+            end.until(end).overlaps(period)
+                || handle
+                    .period
+                    .from
+                    .until(handle.online.min(end))
+                    .overlaps(period)
+        })
+    }
+
+    /// Returns whether the process used another declaration of the member during `call`.
+    fn has_rival(&self, call: &CallRecord) -> bool {
+        let declaration = call
+            .handle
+            .map_or(Declaration::Usual, |it| self.handle(it).declaration);
+        let is_hosted = self.process(call.process).hosts_since <= call.period.until;
+        let is_rival = |other: &HandleRecord| {
+            other.process == call.process
+                && other.role != HandleRole::Client
+                && other.declaration != declaration
+                && other.period.overlaps(call.period)
+        };
+        (is_hosted && declaration != Declaration::Usual) || self.handles.iter().any(is_rival)
+    }
+}
+
+const fn is_mistyped(handle: &HandleRecord) -> bool {
+    matches!(
+        handle.declaration,
+        Declaration::WrongKeyType | Declaration::WrongValueType
+    )
+}

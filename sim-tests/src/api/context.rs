@@ -1,0 +1,254 @@
+//! Derives from the journal what the environment and the application permit at a given time.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::actions::NodeAction;
+use super::journal::{
+    CallRecord, CallResult, Declaration, FaultRecord, HandleRecord, HandleRole, Journal, Method,
+    Period, ProcessIndex, Stamp,
+};
+use super::world::{Credential, Subject};
+
+/// The time after a fault in which it can still cause errors. A node replaces a dead connection
+/// after its idle timeout at the latest, and elections take less time.
+pub(super) const FAILOVER: Duration = Duration::from_secs(10);
+/// The default of `bootstrap_wait`, for which a bootstrap peer without a disk creates no group.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(15);
+/// The time after which the bootstrap peers forget the unreachable members of an in-memory group.
+const REGISTRATION_TTL: Duration = Duration::from_secs(60);
+
+impl Journal {
+    /// Returns the time in which a call can take effect. A node continues to request an unfinished
+    /// deletion or departure until its timeout.
+    pub(super) fn effective_period(&self, call: &CallRecord) -> Period {
+        if call.result == CallResult::Succeeded || call.is_refused() {
+            return call.period;
+        }
+        let node = self.process(call.process).node;
+        call.period
+            .extended(2 * self.setup.nodes[node].command_timeout())
+    }
+
+    /// Returns whether a call was made without the credentials that the group requires.
+    pub(super) fn is_unauthorized(&self, call: &CallRecord) -> bool {
+        // A ticket takes effect immediately, whereas keys require a restart.
+        let admitted = self
+            .admitted
+            .filter(|_| self.setup.guest == Some(Credential::Ticket));
+        let is_pending =
+            |at| call.result == CallResult::Unfinished || at <= self.effective_period(call).until;
+        self.process(call.process).is_guest && !admitted.is_some_and(is_pending)
+    }
+
+    /// Returns the calls of `method` that may have had an effect in `period`.
+    pub(super) fn effective_calls(
+        &self,
+        method: Method,
+        period: Period,
+    ) -> impl Iterator<Item = &CallRecord> {
+        self.calls.iter().filter(move |call| {
+            call.method == method
+                && !call.is_refused()
+                && self.effective_period(call).overlaps(period)
+        })
+    }
+
+    /// Returns the start of the first deletion that may have taken effect in `period`.
+    pub(super) fn first_deletion(&self, period: Period) -> Option<Stamp> {
+        // A deletion that is acknowledged on one node reaches the others a little later.
+        let period = period.from.minus(self.propagation()).until(period.until);
+        let mut deletions = self.effective_calls(Method::Delete, period);
+        deletions
+            .find(|call| !self.is_unauthorized(call))
+            .map(|call| call.period.from)
+    }
+
+    /// Returns the start of the first departure of `process` that may have taken effect in `period`.
+    pub(super) fn first_departure(&self, process: ProcessIndex, period: Period) -> Option<Stamp> {
+        // `Leases::leave` ends the session even if it fails.
+        let ends_session = |call: &&CallRecord| {
+            let is_of_leases = self.setup.subject != Subject::Map && call.handle.is_some();
+            is_of_leases
+                && call.method == Method::Leave
+                && period.contains(call.period.from.until(call.period.from))
+        };
+        let sessions = self.calls.iter().filter(ends_session);
+        let departures = self.effective_calls(Method::Leave, period).chain(sessions);
+        let departures = departures.filter(|call| call.process == process);
+        departures.map(|call| call.period.from).min()
+    }
+
+    /// Returns a bound on the time in which all healthy nodes learn of a committed command.
+    pub(super) fn propagation(&self) -> Duration {
+        Duration::from_secs(1) + 4 * self.setup.round_trip()
+    }
+
+    /// Returns the time at which the application ended the member or the client of a handle.
+    pub(super) fn end_of(&self, handle: &HandleRecord) -> Stamp {
+        let is_member = handle.role != HandleRole::Client;
+        let departure = self
+            .first_departure(handle.process, handle.period)
+            .filter(|_| is_member);
+        let ends = [departure, self.first_deletion(handle.period)]
+            .into_iter()
+            .flatten();
+        let stopped = self.process(handle.process).stopped;
+        ends.fold(handle.period.until.min(stopped), Stamp::min)
+    }
+
+    /// Returns each period in which a writer was online and in use, with its process.
+    fn writers(&self) -> impl Iterator<Item = OnlineWriter> {
+        let is_writer = |handle: &&HandleRecord| {
+            matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
+                && matches!(
+                    handle.declaration,
+                    Declaration::Usual | Declaration::OtherSettings
+                )
+                && !self.process(handle.process).is_guest
+        };
+        let writers = self.handles.iter().filter(is_writer);
+        let writers = writers.map(|handle| OnlineWriter {
+            node: self.process(handle.process).node,
+            period: handle.online.until(self.end_of(handle)),
+        });
+        writers.filter(|writer| writer.period.from < writer.period.until)
+    }
+
+    /// Returns whether some writer was online at every moment of `period`. The group must then
+    /// continue to exist, and must serve its readers and clients.
+    pub(super) fn has_writer(&self, period: Period) -> bool {
+        let mut writers: Vec<Period> = self.writers().map(|writer| writer.period).collect();
+        writers.sort_by_key(|writer| writer.from);
+        let extend = |covered: Stamp, writer: &Period| {
+            if writer.from <= covered {
+                covered.max(writer.until)
+            } else {
+                covered
+            }
+        };
+        let covered = writers.iter().fold(period.from, extend);
+        covered > period.from && covered >= period.until
+    }
+
+    /// Returns the nodes that had an online writer throughout `period`.
+    pub(super) fn writer_nodes(&self, period: Period) -> BTreeSet<usize> {
+        let writers = self
+            .writers()
+            .filter(|writer| writer.period.contains(period));
+        writers.map(|writer| writer.node).collect()
+    }
+
+    /// Returns the periods in which a fault or the failover after it can delay or fail a call.
+    pub(super) fn disturbances(&self) -> impl Iterator<Item = Period> {
+        let faults = self.faults.iter().map(|fault| {
+            let has_restarted = matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash);
+            let is_cold = has_restarted && self.setup.is_diskless && fault.node == 0;
+            fault.period.extended(if is_cold {
+                BOOTSTRAP_WAIT
+            } else {
+                Duration::ZERO
+            })
+        });
+        faults.map(|period| period.extended(FAILOVER))
+    }
+
+    pub(super) fn is_disturbed(&self, period: Period) -> bool {
+        self.disturbances()
+            .any(|disturbance| disturbance.overlaps(period))
+    }
+
+    /// Returns the time at which a member was first opened with a wrong key type, unless a handle
+    /// or a host made that fail. Such a member stops at the next write.
+    pub(super) fn first_mistyped_member(&self) -> Option<Stamp> {
+        let is_refused = |wrong: &HandleRecord| {
+            let is_running = |other: &HandleRecord| {
+                other.process == wrong.process
+                    && other.role != HandleRole::Client
+                    && other.declaration != wrong.declaration
+                    && other
+                        .opened
+                        .until(self.end_of(other))
+                        .contains(wrong.period)
+            };
+            self.process(wrong.process).hosts_since < wrong.period.from
+                || self.handles.iter().any(is_running)
+        };
+        let mut handles = self.handles.iter();
+        let is_mistyped = |it: &&HandleRecord| {
+            it.declaration == Declaration::WrongKeyType
+                && !self.process(it.process).is_guest
+                && !is_refused(it)
+        };
+        handles.find(is_mistyped).map(|handle| handle.period.from)
+    }
+
+    /// Returns the start of the first fault that can lose a majority of the copies, or that can
+    /// cause a split brain.
+    pub(super) fn first_untolerated_fault(&self) -> Option<Stamp> {
+        let mut faults = self.faults.iter();
+        faults
+            .find(|fault| !self.tolerates(fault))
+            .map(|fault| fault.period.from)
+    }
+
+    fn tolerates(&self, fault: &FaultRecord) -> bool {
+        // Without a bootstrap list, a node that reaches no member creates the group again.
+        let period = fault.period.extended(FAILOVER);
+        let opens = self
+            .handles
+            .iter()
+            .filter(|handle| handle.role != HandleRole::Client);
+        let mut creators = opens
+            .clone()
+            .map(|it| it.period.from.until(it.online.min(it.period.until)));
+        if self.setup.uses_mdns && creators.any(|creator| creator.overlaps(period)) {
+            return false;
+        }
+        if self.setup.is_durable {
+            return true;
+        }
+        let nearby = period.from.minus(FAILOVER).until(period.until);
+        let is_of_others = |it: &&HandleRecord| self.process(it.process).node != fault.node;
+        let ends = |it: &HandleRecord| self.end_of(it).until(self.end_of(it)).overlaps(nearby);
+        match fault.action {
+            NodeAction::Crash if self.may_be_member(fault.node, fault.period.from) => {
+                // Once three writers are online, any one of them may crash.
+                let before = fault.period.from.minus(Duration::ZERO);
+                let mut writers = self.writer_nodes(before.until(before));
+                let others = self.faults.iter().filter(|it| it.period.overlaps(nearby));
+                writers.len() >= 3
+                    && writers.remove(&fault.node)
+                    && others.count() == 1
+                    && !opens.filter(is_of_others).any(ends)
+            }
+            // A member that leaves cannot pass its copy to a node that it does not reach.
+            NodeAction::Partition | NodeAction::Freeze => {
+                let leaves = |it: &CallRecord| {
+                    matches!(it.method, Method::Leave | Method::Shutdown)
+                        && it.period.overlaps(nearby)
+                };
+                fault.period.length() + FAILOVER < REGISTRATION_TTL
+                    && !opens.clone().any(ends)
+                    && !self.calls.iter().any(leaves)
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns whether the process of `node` that stopped at `at` had opened or hosted the group.
+    fn may_be_member(&self, node: usize, at: Stamp) -> bool {
+        let processes = self.processes.iter().enumerate();
+        let mut stopped = processes.filter(|(_, it)| it.node == node && it.stopped == at);
+        stopped.any(|(index, process)| {
+            let is_member =
+                |it: &HandleRecord| it.process.0 == index && it.role != HandleRole::Client;
+            process.hosts_since < at || self.handles.iter().any(is_member)
+        })
+    }
+}
+
+struct OnlineWriter {
+    node: usize,
+    period: Period,
+}

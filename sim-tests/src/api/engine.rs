@@ -1,0 +1,255 @@
+//! Builds the simulation of a world, and runs its steps.
+
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use smalti_sim::campaign::run_simulation;
+use smalti_sim::disk::DiskFaults;
+use smalti_sim::faults::{FaultPlan, LinkFaults};
+use smalti_sim::internal::with_groups_max;
+use smalti_sim::{Control, Simulation};
+
+use super::actions::{Argument, GroupCall, StepAction};
+use super::excuses::OPERATIONS;
+use super::faults::Outage;
+use super::journal::Journal;
+use super::process::{self, AppProcess, Errand, WorldRun};
+use super::world::{World, WorldSetup, WorldStep};
+use crate::{Options, Outcome};
+
+/// The number of groups that a node can join in a world with lowered limits.
+pub(super) const LOWERED_GROUPS_MAX: usize = 6;
+/// The size in bytes of a small disk, which a few large values fill.
+const SMALL_DISK: u64 = 2 << 20;
+
+pub(super) fn host_name(node: usize) -> String {
+    format!("n{node}")
+}
+
+/// A finished run, whose outcome does not yet take the open defects into account.
+pub(super) struct CheckedRun {
+    pub(super) outcome: Outcome,
+    pub(super) journal: Journal,
+}
+
+/// Runs a world, and checks its journal.
+pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
+    let run = Rc::new(WorldRun {
+        setup: world.setup.clone(),
+        journal: RefCell::new(Journal::new(world.setup.clone())),
+        inboxes: RefCell::default(),
+    });
+    // The world determines the faults and the operations.
+    let options = Options {
+        faults: None,
+        operations: None,
+        ..options.clone()
+    };
+    let mut outcome = run_simulation(simulation(world, &run), &options);
+    let mut journal = run.journal.take();
+    let findings = journal.calls.iter().map(|call| journal.check_call(call));
+    let findings = findings
+        .chain(journal.check_map())
+        .chain(journal.check_leases());
+    for finding in Vec::from_iter(findings) {
+        match finding {
+            Ok(Some(excuse)) => journal.coverage.reach(excuse.name),
+            Ok(None) => {}
+            Err(violation) => journal.fail(violation),
+        }
+    }
+    journal
+        .coverage
+        .reach_times(OPERATIONS, journal.calls.len() as u64);
+    outcome.coverage.add(&journal.coverage);
+    outcome.failure = outcome.failure.or_else(|| journal.violation.clone());
+    CheckedRun { outcome, journal }
+}
+
+fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
+    let setup = &world.setup;
+    let mut simulation = Simulation::new(world.seed).duration(Duration::from_secs(3_600));
+    if let Some(links) = links(setup) {
+        simulation = simulation.faults(FaultPlan::default().with_links(links));
+    }
+    simulation = if setup.has_lowered_limits {
+        with_groups_max(simulation, LOWERED_GROUPS_MAX)
+    } else {
+        simulation.with_production_settings()
+    };
+    if !setup.uses_turmoil {
+        simulation = simulation.without_tokio_timers();
+    }
+    if setup.uses_mdns {
+        simulation = simulation.without_bootstrap();
+    }
+    for node in 0..setup.nodes.len() {
+        let is_diskless = setup.is_diskless;
+        let run = run.clone();
+        simulation = simulation.service_with(
+            &host_name(node),
+            move |builder| {
+                if is_diskless {
+                    builder
+                } else {
+                    builder.with_data_dir("data")
+                }
+            },
+            move |network| process::main(run.clone(), node, network),
+        );
+    }
+    let run = run.clone();
+    let world = world.clone();
+    simulation.script(move |control| {
+        let script = Script {
+            run: run.clone(),
+            control,
+            outages: RefCell::default(),
+        };
+        script.play(world.clone())
+    })
+}
+
+fn links(setup: &WorldSetup) -> Option<LinkFaults> {
+    let mean = Duration::from_millis(setup.latency_ms?);
+    let mut links = LinkFaults::constant(mean);
+    if setup.has_jitter {
+        links.latency.min = mean / 2;
+        links.latency.max = 2 * mean;
+    }
+    Some(links)
+}
+
+/// Tells the script whether an errand has ended, or was dropped with its process.
+pub(super) struct Completion(Weak<()>);
+
+impl Completion {
+    pub(super) fn is_done(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+}
+
+/// The script of a run. After a violation it no longer waits, so that the run ends.
+pub(super) struct Script {
+    pub(super) run: Rc<WorldRun>,
+    pub(super) control: Control,
+    pub(super) outages: RefCell<BTreeMap<usize, Outage>>,
+}
+
+impl Script {
+    async fn play(self, world: World) {
+        let setup = &world.setup;
+        for node in (0..setup.nodes.len()).filter(|_| setup.has_small_disks) {
+            let mut faults = DiskFaults::default();
+            faults.capacity_bytes = Some(SMALL_DISK);
+            self.control.disk(&host_name(node)).set_faults(faults);
+        }
+        let has_started = || self.run.inboxes.borrow().len() == setup.nodes.len();
+        if !self.wait(Duration::from_secs(10), has_started).await {
+            return self.journal().fail("a node does not start".to_owned());
+        }
+        if setup.guest.is_some() {
+            // The book requires that the members create the group before a guest does.
+            let open = WorldStep::new(0, StepAction::Group(GroupCall::OnlineWriter));
+            let opening = self.send(0, async move |process| process.perform(open).await);
+            self.wait(Duration::from_secs(30), || opening.is_done())
+                .await;
+        }
+        let mut running = Vec::new();
+        for step in &world.steps {
+            running.extend(self.play_step(*step).await);
+        }
+        self.finish(world.seed, &running).await;
+    }
+
+    async fn play_step(&self, step: WorldStep) -> Option<Completion> {
+        if self.journal().violation.is_some() {
+            return None;
+        }
+        self.control.note(&step.to_string());
+        tracing::info!("step: {step}");
+        self.journal().coverage.reach(step.action.coverage_point());
+        let mut completion = None;
+        match step.action {
+            StepAction::Node(action) => {
+                self.perform_node_action(step.node, action, Argument(step.argument))
+                    .await
+            }
+            _ => {
+                completion =
+                    Some(self.send(step.node, async move |process| process.perform(step).await))
+            }
+        }
+        // A call can wait without a limit, and a fault must overlap with the next steps.
+        let patience = Duration::from_secs(match step.action {
+            StepAction::Group(GroupCall::Recreate) => 30,
+            StepAction::Node(_) => 1,
+            _ => 3,
+        });
+        let is_done = || match &completion {
+            Some(completion) => completion.is_done(),
+            None => !self.outages.borrow().contains_key(&step.node),
+        };
+        match step.next_after_ms {
+            Some(delay) => self.sleep(Duration::from_millis(delay)).await,
+            None => drop(self.wait(patience, is_done).await),
+        }
+        completion
+    }
+
+    pub(super) fn journal(&self) -> RefMut<'_, Journal> {
+        self.run.journal.borrow_mut()
+    }
+
+    /// Runs `errand` in the process of `node`. Does nothing if the node is down.
+    pub(super) fn send(
+        &self,
+        node: usize,
+        errand: impl AsyncFnOnce(Rc<AppProcess>) + 'static,
+    ) -> Completion {
+        let running = Rc::new(());
+        let completion = Completion(Rc::downgrade(&running));
+        let errand: Errand = Box::new(|process| {
+            Box::pin(async move {
+                errand(process.clone()).await;
+                process.check_stopped_handles();
+                drop(running);
+            })
+        });
+        if let Some(inbox) = self.run.inboxes.borrow().get(&node) {
+            // The receiver is dropped only with its process.
+            drop(inbox.sender.send(errand));
+        }
+        completion
+    }
+
+    /// Waits until `holds` returns `true`, and returns `false` if `limit` expires first.
+    pub(super) async fn wait(&self, limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
+        let deadline = self.control.elapsed() + limit;
+        let mut has_held = false;
+        let is_over = || {
+            let now = self.control.elapsed();
+            self.journal().advance(now);
+            self.advance_outages();
+            has_held = holds();
+            has_held || now >= deadline || self.journal().violation.is_some()
+        };
+        self.control.wait_until(is_over).await;
+        has_held
+    }
+
+    pub(super) async fn sleep(&self, duration: Duration) {
+        self.wait(duration, || false).await;
+    }
+
+    pub(super) async fn sleep_until(&self, time: Duration) {
+        let margin = Duration::from_millis(10);
+        self.sleep(
+            time.saturating_sub(self.control.elapsed())
+                .saturating_add(margin),
+        )
+        .await;
+    }
+}

@@ -1,0 +1,212 @@
+//! Generates a world from a seed.
+//!
+//! Each seed enables only some of the actions, so that the others do not suppress their effects
+//! (Groce et al., "Swarm Testing", ISSTA 2012).
+
+use rand_chacha::ChaCha8Rng;
+use smalti_sim::rng::{Streams, below};
+
+use super::WorldKind;
+use super::actions::{ARGUMENTS, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction};
+use super::world::{
+    Credential, LastingFault, NodeSettings, Protection, Subject, World, WorldSetup, WorldStep,
+};
+
+/// The share of the seeds that enable an optional action, in percent.
+const ENABLED_PERCENT: u64 = 40;
+const FAULTS: [NodeAction; 3] = [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
+
+struct Dice(ChaCha8Rng);
+
+impl Dice {
+    fn below(&mut self, bound: usize) -> usize {
+        below(&mut self.0, bound as u64) as usize
+    }
+
+    fn percent(&mut self, percent: u64) -> bool {
+        below(&mut self.0, 100) < percent
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+}
+
+/// Returns the world of `seed`, which also selects the number of nodes unless `nodes` is set.
+pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> World {
+    let dice = &mut Dice(Streams::new(seed).stream("world"));
+    let setup = setup(kind, nodes, dice);
+    let steps = steps(&setup, dice);
+    World { seed, setup, steps }
+}
+
+fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
+    let subject = dice.pick(match kind {
+        WorldKind::Collections => &[Subject::Map],
+        WorldKind::Leases => &[Subject::Leases, Subject::Leases, Subject::Locks],
+        WorldKind::Guest => &[Subject::Map, Subject::Map, Subject::Map, Subject::Leases],
+    });
+    let lacking = [
+        Credential::Ticket,
+        Credential::Ticket,
+        Credential::WriteKey,
+        Credential::GroupKey,
+    ];
+    let guest = (kind == WorldKind::Guest).then(|| dice.pick(&lacking));
+    let count = match guest {
+        Some(_) => dice.pick(&[2, 2, 3, 4]),
+        None => dice.pick(&[1, 2, 2, 3, 3, 3, 3, 4]),
+    };
+    let count = nodes.unwrap_or(count);
+    let protection = dice.pick(match guest {
+        Some(Credential::Ticket) => &[Protection::Tickets],
+        Some(_) => &[Protection::Keys, Protection::Tickets],
+        None => &[
+            Protection::Open,
+            Protection::Open,
+            Protection::Keys,
+            Protection::Tickets,
+        ],
+    });
+    // A node without a ticket can block a group by creating it first, as the book says. A durable
+    // group with a bootstrap peer is never created again.
+    let must_exist = guest == Some(Credential::Ticket);
+    let is_durable = must_exist || dice.percent(55);
+    let is_uniform = dice.percent(50);
+    let varied = [
+        NodeSettings::Defaults,
+        NodeSettings::ShortTimeouts,
+        NodeSettings::ShortTimeouts,
+        NodeSettings::SlowElections,
+        NodeSettings::FrequentSnapshots,
+    ];
+    let settings = |_| {
+        if is_uniform {
+            NodeSettings::Defaults
+        } else {
+            dice.pick(&varied)
+        }
+    };
+    let nodes = (0..count).map(settings).collect();
+    let members = count - usize::from(guest.is_some());
+    let lasting_fault = (members >= 3 && dice.percent(30)).then(|| LastingFault {
+        node: dice.below(members),
+        action: StepAction::Node(dice.pick(&FAULTS)),
+    });
+    let latency_ms = dice.pick(&[None, None, Some(10), Some(10), Some(30), Some(100)]);
+    WorldSetup {
+        subject,
+        nodes,
+        is_durable,
+        protection,
+        guest,
+        latency_ms,
+        has_jitter: latency_ms.is_some() && dice.percent(40),
+        uses_mdns: !must_exist && dice.percent(15),
+        is_diskless: !is_durable && dice.percent(60),
+        has_small_disks: is_durable && subject == Subject::Map && dice.percent(10),
+        has_lowered_limits: dice.percent(50),
+        uses_turmoil: dice.percent(10),
+        lasting_fault,
+    }
+}
+
+/// Returns all actions that a world with `subject` can have, apart from those of the guest.
+pub(super) fn actions_of(subject: Subject) -> Vec<StepAction> {
+    let node = NodeAction::ALL.iter().copied().map(StepAction::Node);
+    let requires_map = |call: &GroupCall| {
+        use GroupCall::{Host, Reader, WrongKeyType, WrongValueType};
+        matches!(call, Reader | Host | WrongKeyType | WrongValueType)
+    };
+    let group = GroupCall::ALL.iter().copied();
+    let group = group.filter(|call| subject == Subject::Map || !requires_map(call));
+    let mut all: Vec<_> = node.chain(group.map(StepAction::Group)).collect();
+    match subject {
+        Subject::Map => all.extend(MapCall::ALL.iter().copied().map(StepAction::Map)),
+        _ => all.extend(LeaseCall::ALL.iter().copied().map(StepAction::Lease)),
+    }
+    all
+}
+
+/// Selects the actions of one seed. An action occurs more often if it is listed several times.
+fn enabled_actions(setup: &WorldSetup, dice: &mut Dice) -> Vec<StepAction> {
+    let mut enabled = match setup.subject {
+        Subject::Map => [MapCall::Insert, MapCall::Insert, MapCall::Read].map(StepAction::Map),
+        _ => [
+            LeaseCall::Acquire,
+            LeaseCall::AcquireBriefly,
+            LeaseCall::Release,
+        ]
+        .map(StepAction::Lease),
+    }
+    .to_vec();
+    // Most excuses require a fault, so half of the seeds have none.
+    let has_faults = dice.percent(50);
+    for action in actions_of(setup.subject) {
+        let percent = match action {
+            StepAction::Node(NodeAction::Pause) => ENABLED_PERCENT,
+            StepAction::Node(NodeAction::RollBack) if !setup.is_durable => 0,
+            StepAction::Node(_) if !has_faults => 0,
+            StepAction::Map(MapCall::InsertLarge) if setup.has_small_disks => 100,
+            StepAction::Map(MapCall::InsertLarge) => 5,
+            // The guest could then create the group first.
+            StepAction::Group(GroupCall::Delete | GroupCall::Recreate)
+                if setup.guest == Some(Credential::Ticket) =>
+            {
+                0
+            }
+            // A deletion or a stopped member ends what the other steps have built up.
+            StepAction::Group(GroupCall::Delete | GroupCall::Recreate) => 20,
+            StepAction::Group(GroupCall::WrongKeyType) => 10,
+            _ => ENABLED_PERCENT,
+        };
+        if dice.percent(percent) {
+            enabled.push(action);
+        }
+    }
+    enabled
+}
+
+/// Selects the additional actions of the guest.
+fn guest_actions(dice: &mut Dice) -> Vec<StepAction> {
+    let group = [GroupCall::Delete, GroupCall::Client, GroupCall::Leave].map(StepAction::Group);
+    let all = GuestCall::ALL
+        .iter()
+        .copied()
+        .map(StepAction::Guest)
+        .chain(group);
+    all.filter(|_| dice.percent(60)).collect()
+}
+
+fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
+    let enabled = enabled_actions(setup, dice);
+    let of_guest = guest_actions(dice);
+    let cancelled_percent = dice.pick(&[0, 0, 30]);
+    let hurried_percent = dice.pick(&[0, 30, 70]);
+    let mut steps = Vec::new();
+    // Random steps rarely give a group three voters.
+    if dice.percent(40) {
+        let open = StepAction::Group(GroupCall::OnlineWriter);
+        let members = (0..setup.nodes.len()).filter(|node| !setup.is_guest(*node));
+        steps.extend(members.map(|node| WorldStep::new(node, open)));
+    }
+    let mut node = 0;
+    for _ in 0..10 + dice.below(36) {
+        if dice.percent(50) {
+            node = dice.below(setup.nodes.len());
+        }
+        let is_special = setup.is_guest(node) && !of_guest.is_empty() && dice.percent(50);
+        let action = dice.pick(if is_special { &of_guest } else { &enabled });
+        let is_cancelled =
+            !matches!(action, StepAction::Node(_)) && dice.percent(cancelled_percent);
+        let is_hurried = dice.percent(hurried_percent);
+        steps.push(WorldStep {
+            node,
+            action,
+            argument: dice.below(ARGUMENTS.into()) as u8,
+            cancel_after_ms: is_cancelled.then(|| dice.pick(&[0, 1, 15, 40, 100, 300])),
+            next_after_ms: is_hurried.then(|| dice.pick(&[0, 0, 0, 10, 30, 100, 700])),
+        });
+    }
+    steps
+}

@@ -1,0 +1,119 @@
+//! The calls with which a node that lacks a credential tries to use or to disturb the group.
+
+use smalti::admin::Operation;
+use smalti::collections::Map;
+use smalti::{Error, PeerId};
+
+use super::actions::{AdminCommand, Argument, GuestCall};
+use super::engine::LOWERED_GROUPS_MAX;
+use super::handles::{AppHandle, NAME, PREFIX};
+use super::journal::{Declaration, Method};
+use super::process::AppProcess;
+use super::world::Credential;
+
+impl AppProcess {
+    pub(super) async fn call_as_guest(
+        &self,
+        call: GuestCall,
+        argument: Argument,
+    ) -> Result<(), Error> {
+        if !self.is_guest || self.journal().admitted.is_some() {
+            return Ok(());
+        }
+        match call {
+            GuestCall::Operate => self.operate(argument).await,
+            GuestCall::BackUp => self.back_up().await,
+            GuestCall::OpenMany => {
+                for number in 0..LOWERED_GROUPS_MAX {
+                    let builder = Map::builder(&self.network, format!("{PREFIX}{number}").as_str());
+                    let builder = builder.with_config(self.config(Declaration::Usual));
+                    let call = self.begin(Method::OpenUnrelated, None);
+                    let map = call.end(builder.writer().await)?;
+                    self.other_maps.borrow_mut().push(map);
+                    self.journal().has_guest_groups = true;
+                }
+                Ok(())
+            }
+            GuestCall::ReceiveCredentials => {
+                let mut journal = self.journal();
+                journal.admitted = Some(journal.stamp());
+                drop(journal);
+                self.add_ticket()
+            }
+        }
+    }
+
+    /// Returns the id of node 0, if it is a known peer of this node.
+    pub(super) fn first_member(&self) -> Option<PeerId> {
+        let catalog = self.network.discovery().catalog();
+        let mut peers = catalog.peers();
+        peers
+            .find(|entry| entry.name() == Some("n0"))
+            .map(|entry| *entry.id())
+    }
+
+    async fn operate(&self, argument: Argument) -> Result<(), Error> {
+        let Some(member) = self.first_member() else {
+            return Ok(());
+        };
+        let command = argument.admin_command();
+        let operation = match command {
+            AdminCommand::Delete => Operation::Delete,
+            AdminCommand::Recover => Operation::Recover,
+            AdminCommand::Create => Operation::Create,
+            AdminCommand::TransferLeadership => Operation::TransferLeadership,
+            AdminCommand::Remove => Operation::Remove(member),
+        };
+        let mut group = self
+            .journal()
+            .group
+            .expect("the members have created the group");
+        let mut target = member;
+        if argument.targets_own_node() {
+            let handle = self.select(argument, AppHandle::is_writer).await?;
+            group = handle.member().expect("a writer is a member").group_id();
+            target = self.network.local().id();
+        }
+        let credentials = self.config(Declaration::Usual).credentials(NAME, group);
+        let call = self.begin(Method::Admin(Some(command)), None);
+        call.end(
+            self.network
+                .admin()
+                .operate(target, credentials, operation)
+                .await,
+        )?;
+        if target == member && self.journal().admitted.is_none() {
+            self.fail(format_args!(
+                "a member accepts the guest's command {command:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn back_up(&self) -> Result<(), Error> {
+        let Some(member) = self.first_member() else {
+            return Ok(());
+        };
+        let group = self
+            .journal()
+            .group
+            .expect("the members have created the group");
+        let credentials = || self.config(Declaration::Usual).credentials(NAME, group);
+        let admin = self.network.admin();
+        let call = self.begin(Method::Admin(None), None);
+        // A refused verification must not keep the guest from trying.
+        drop(call.end(admin.verify_member(member, credentials()).await));
+        let mut file = Vec::new();
+        let call = self.begin(Method::Admin(None), None);
+        let result = call.end(
+            admin
+                .backup_from(member, credentials(), &mut file, drop)
+                .await,
+        );
+        let may_read = self.lacks(Credential::WriteKey) || self.journal().admitted.is_some();
+        if !file.is_empty() && !may_read {
+            self.fail("the guest receives a backup");
+        }
+        result.map(drop)
+    }
+}

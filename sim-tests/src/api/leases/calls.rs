@@ -1,0 +1,264 @@
+//! The calls on a set of leases and on the leases that a process holds.
+
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use smalti::Error;
+use smalti::leases::{Lease, Leases};
+use smalti_sim::{sleep, timeout};
+use tokio::task::spawn_local;
+
+use super::model::{HoldRecord, RequestRecord};
+use crate::api::actions::{Argument, LeaseCall};
+use crate::api::handles::{AppHandle, HandleUsage, TypedHandle};
+use crate::api::journal::{Method, Stamp};
+use crate::api::process::{AppProcess, WorldRun};
+
+/// The interval at which a holder calls `is_held`.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+enum TypedLease {
+    WithValue(Lease<u8, u64>),
+    Lock(Lease<u8>),
+}
+
+impl TypedLease {
+    fn is_held(&self) -> bool {
+        match self {
+            Self::WithValue(lease) => lease.is_held(),
+            Self::Lock(lease) => lease.is_held(),
+        }
+    }
+
+    const fn token(&self) -> u64 {
+        match self {
+            Self::WithValue(lease) => lease.token(),
+            Self::Lock(lease) => lease.token(),
+        }
+    }
+
+    async fn lost(&self) {
+        match self {
+            Self::WithValue(lease) => lease.lost().await,
+            Self::Lock(lease) => lease.lost().await,
+        }
+    }
+
+    async fn release(self) -> bool {
+        match self {
+            Self::WithValue(lease) => lease.release().await,
+            Self::Lock(lease) => lease.release().await,
+        }
+    }
+}
+
+pub(in crate::api) struct HeldLease {
+    lease: TypedLease,
+    hold: Hold,
+    /// A lease keeps its member or its client in use.
+    usage: Rc<HandleUsage>,
+}
+
+/// Records the end of a hold when it is dropped.
+struct Hold {
+    run: Rc<WorldRun>,
+    index: usize,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut journal = self.run.journal.borrow_mut();
+        let now = journal.stamp();
+        let ended = &mut journal.leases.holds[self.index].ended;
+        *ended = now.min(*ended);
+    }
+}
+
+impl HeldLease {
+    /// Records and returns whether the lease is still held.
+    fn poll(&self) -> bool {
+        let is_held = self.lease.is_held();
+        let mut journal = self.hold.run.journal.borrow_mut();
+        let now = journal.stamp();
+        let record = &mut journal.leases.holds[self.hold.index];
+        if !is_held {
+            record.is_lost = true;
+            record.ended = now.min(record.ended);
+        } else if record.is_lost {
+            journal.fail("a lost lease is held again".to_owned());
+        } else {
+            record.last_held = Some(now);
+        }
+        is_held
+    }
+
+    /// Polls the lease until it is dropped or lost.
+    async fn monitor(lease: Weak<Self>) {
+        while lease.upgrade().is_some_and(|lease| lease.poll()) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn request_value<A>(
+    leases: &Leases<u8, u64, A>,
+    method: Method,
+    key: u8,
+    value: u64,
+) -> Result<Option<TypedLease>, Error> {
+    let lease = match method {
+        Method::TryAcquire => leases.try_acquire(key, value).await?,
+        _ => Some(leases.acquire(key, value).await?),
+    };
+    Ok(lease.map(TypedLease::WithValue))
+}
+
+async fn request_lock<A>(
+    locks: &Leases<u8, (), A>,
+    method: Method,
+    key: u8,
+) -> Result<Option<TypedLease>, Error> {
+    let lease = match method {
+        Method::TryAcquire => locks.try_lock(key).await?,
+        _ => Some(locks.lock(key).await?),
+    };
+    Ok(lease.map(TypedLease::Lock))
+}
+
+impl AppProcess {
+    pub(in crate::api) async fn call_leases(
+        &self,
+        call: LeaseCall,
+        argument: Argument,
+    ) -> Result<(), Error> {
+        let method = match call {
+            LeaseCall::Acquire | LeaseCall::AcquireBriefly => Method::Acquire,
+            LeaseCall::TryAcquire => Method::TryAcquire,
+            LeaseCall::Release | LeaseCall::DropLease | LeaseCall::SetValue => {
+                let oldest = self.leases.borrow_mut().pop_front();
+                return match (call, oldest) {
+                    (LeaseCall::Release, Some(lease)) => self.release(lease).await,
+                    (LeaseCall::SetValue, Some(lease)) => self.set_value(lease).await,
+                    (_, lease) => {
+                        if let Some(lease) = lease {
+                            lease.poll();
+                        }
+                        Ok(())
+                    }
+                };
+            }
+        };
+        let handle = self.select(argument, |_| true).await?;
+        let lease = self.acquire(&handle, method, argument.key()).await?;
+        drop(handle);
+        match lease {
+            Some(lease) if call == LeaseCall::AcquireBriefly => {
+                sleep(Duration::from_millis(150)).await;
+                self.release(lease).await
+            }
+            lease => {
+                self.leases.borrow_mut().extend(lease);
+                Ok(())
+            }
+        }
+    }
+
+    pub(in crate::api) async fn acquire(
+        &self,
+        handle: &AppHandle,
+        method: Method,
+        key: u8,
+    ) -> Result<Option<Rc<HeldLease>>, Error> {
+        let call = self.begin(method, Some(handle.index()));
+        let request = RequestRecord {
+            call: call.index,
+            key,
+        };
+        let value = call.index.0 as u64;
+        self.journal().leases.requests.push(request);
+        let Some(lease) = call.end(match &handle.typed {
+            TypedHandle::Leases(leases) => request_value(leases, method, key, value).await,
+            TypedHandle::LeaseClient(leases) => request_value(leases, method, key, value).await,
+            TypedHandle::Locks(locks) => request_lock(locks, method, key).await,
+            TypedHandle::LockClient(locks) => request_lock(locks, method, key).await,
+            _ => unreachable!("the handle belongs to a set of leases"),
+        })?
+        else {
+            return Ok(None);
+        };
+        let index = {
+            let mut journal = self.journal();
+            let granted = journal.stamp();
+            journal.leases.holds.push(HoldRecord {
+                request,
+                token: lease.token(),
+                granted,
+                last_held: None,
+                ended: Stamp::NEVER,
+                is_lost: false,
+            });
+            journal.leases.holds.len() - 1
+        };
+        let lease = Rc::new(HeldLease {
+            lease,
+            hold: Hold {
+                run: self.run.clone(),
+                index,
+            },
+            usage: handle.usage.clone(),
+        });
+        lease.poll();
+        spawn_local(HeldLease::monitor(Rc::downgrade(&lease)));
+        self.check_value(handle, &lease, key, value).await;
+        Ok(Some(lease))
+    }
+
+    /// Checks that the holder of `key` reads its own value.
+    async fn check_value(&self, handle: &AppHandle, lease: &HeldLease, key: u8, value: u64) {
+        let begin = || self.begin(Method::Read, Some(handle.index()));
+        let found = match &handle.typed {
+            TypedHandle::Leases(leases) => Ok(leases.get(&key)),
+            TypedHandle::LeaseClient(leases) if key == 0 => begin().end(leases.get(&key).await),
+            TypedHandle::LeaseClient(leases) => {
+                let entries = begin().end(leases.range(key..=key, 1).await);
+                entries.map(|entries| entries.result.first().map(|(_, value)| *value))
+            }
+            _ => return,
+        };
+        if found.is_ok_and(|found| found != Some(value)) && lease.poll() {
+            self.journal().leases.unpublished.push(lease.hold.index);
+        }
+    }
+
+    pub(in crate::api) async fn release(&self, lease: Rc<HeldLease>) -> Result<(), Error> {
+        let was_held = lease.poll();
+        let HeldLease { lease, hold, usage } =
+            Rc::into_inner(lease).expect("the monitor has a weak reference");
+        drop(hold);
+        if !was_held
+            && timeout(Duration::from_secs(60), lease.lost())
+                .await
+                .is_none()
+        {
+            self.fail("a lease is not held, but `lost` does not return");
+        }
+        let call = self.begin(Method::Release, Some(usage.index));
+        if call.end(Ok::<_, Error>(lease.release().await))? && !was_held {
+            self.fail("the release of a lost lease reports that it was held");
+        }
+        Ok(())
+    }
+
+    async fn set_value(&self, held: Rc<HeldLease>) -> Result<(), Error> {
+        if let TypedLease::WithValue(lease) = &held.lease {
+            let call = self.begin(Method::Write, Some(held.usage.index));
+            let value = call.index.0 as u64;
+            let is_replaced = call.end(lease.set_value(value).await);
+            if is_replaced.is_ok_and(|is_replaced| !is_replaced) && held.poll() {
+                self.fail("set_value reports the loss of a lease that is held");
+            }
+        }
+        self.leases.borrow_mut().push_back(held);
+        Ok(())
+    }
+}

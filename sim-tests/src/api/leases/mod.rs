@@ -1,0 +1,4 @@
+//! The world of leases.
+
+pub(super) mod calls;
+pub(super) mod model;

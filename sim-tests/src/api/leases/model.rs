@@ -1,0 +1,254 @@
+//! The oracles of the leases, which state the guarantees in the chapter on leases.
+
+use std::time::Duration;
+
+use super::calls::POLL_INTERVAL;
+use crate::api::excuses::{FAILOVER, Finding};
+use crate::api::journal::{
+    CallIndex, CallRecord, CallResult, HandleRecord, HandleRole, Journal, Method, Period, Stamp,
+};
+use crate::api::world::Credential;
+
+/// The time after which the key of a failed holder passes on, which is 1.25 times the longest TTL.
+const EXPIRY: Duration = Duration::from_millis(12_500);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestRecord {
+    pub(super) call: CallIndex,
+    pub(super) key: u8,
+}
+
+#[derive(Debug)]
+pub(super) struct HoldRecord {
+    pub(super) request: RequestRecord,
+    pub(super) token: u64,
+    pub(super) granted: Stamp,
+    /// The last time at which `is_held` has returned `true`.
+    pub(super) last_held: Option<Stamp>,
+    /// The time at which the holder began to release the lease, or noticed its loss.
+    pub(super) ended: Stamp,
+    pub(super) is_lost: bool,
+}
+
+impl HoldRecord {
+    /// Returns the time in which the holder was certain to hold the lease.
+    fn certain(&self) -> Option<Period> {
+        Some(self.granted.until(self.last_held?))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::api) struct LeaseRecords {
+    pub(super) requests: Vec<RequestRecord>,
+    pub(super) holds: Vec<HoldRecord>,
+    /// The holds whose value a read of the holder has lacked.
+    pub(super) unpublished: Vec<usize>,
+}
+
+impl Journal {
+    /// Checks the leases, and returns the findings for the holds and the requests.
+    pub(in crate::api) fn check_leases(&self) -> Vec<Finding> {
+        let holds = self.leases.holds.iter().enumerate();
+        let holds = holds.filter(|(_, hold)| self.is_of_members(hold.request));
+        let holds = holds.map(|(index, hold)| self.check_hold(index, hold));
+        let requests = self.leases.requests.iter();
+        let requests =
+            requests.filter(|request| !self.process(self.call(request.call).process).is_guest);
+        holds
+            .chain(requests.map(|request| self.check_request(*request)))
+            .collect()
+    }
+
+    /// Returns whether a request can have reached the group of the members.
+    fn is_of_members(&self, request: RequestRecord) -> bool {
+        !self.is_unauthorized(self.call(request.call))
+            || self.setup.guest == Some(Credential::WriteKey)
+    }
+
+    fn handle_of(&self, call: &CallRecord) -> &HandleRecord {
+        self.handle(call.handle.expect("a request has a handle"))
+    }
+
+    /// Returns the other holds of the same key.
+    fn rivals(&self, request: RequestRecord) -> impl Iterator<Item = &HoldRecord> {
+        self.leases.holds.iter().filter(move |other| {
+            other.request.key == request.key
+                && other.request.call != request.call
+                && self.is_of_members(other.request)
+        })
+    }
+
+    fn check_hold(&self, index: usize, hold: &HoldRecord) -> Finding {
+        let call = self.call(hold.request.call);
+        let describe = |hold: &HoldRecord| {
+            let call = self.describe(self.call(hold.request.call));
+            format!(
+                "{call}, with token {} until {:?}",
+                hold.token,
+                hold.last_held.map(|it| it.time)
+            )
+        };
+        if self.is_unauthorized(call) {
+            return Err(format!(
+                "a client without the write key acquires a lease: {}",
+                describe(hold)
+            ));
+        }
+        let mut excuse = None;
+        for earlier in self
+            .rivals(hold.request)
+            .filter(|other| other.granted < hold.granted)
+        {
+            let (Some(first), Some(second)) = (earlier.certain(), hold.certain()) else {
+                continue;
+            };
+            let period = self
+                .call(earlier.request.call)
+                .period
+                .from
+                .until(hold.granted);
+            let violation = if first.overlaps(second) {
+                "one key has two holders that both consider their lease held"
+            } else if earlier.token >= hold.token {
+                "the fencing token of a later holder of one key is not higher"
+            } else {
+                continue;
+            };
+            // A deletion ends all leases, which a client learns only a little later.
+            if self.first_deletion(period).is_none() {
+                let violation = format!("{violation}: {}; {}", describe(earlier), describe(hold));
+                excuse = Some(self.excuse_loss(period).ok_or(violation)?);
+            }
+        }
+        let period = call.period.from.until(hold.ended);
+        if self.leases.unpublished.contains(&index) && !self.may_end_session(call, period) {
+            let violation = format!(
+                "the holder of a key does not read its own value: {}",
+                describe(hold)
+            );
+            excuse = Some(self.excuse_loss(period).ok_or(violation)?);
+        }
+        if hold.is_lost
+            && !self.may_end_session(call, period)
+            && !self.process(call.process).is_guest
+        {
+            let violation = format!(
+                "a lease is lost although no call and no fault explains that: {}",
+                describe(hold)
+            );
+            excuse = Some(self.excuse_outage(period).ok_or(violation)?);
+        }
+        Ok(excuse)
+    }
+
+    /// Returns whether the application has done something that ends the session of a request.
+    fn may_end_session(&self, call: &CallRecord, period: Period) -> bool {
+        let handle = self.handle_of(call);
+        let since_online = period
+            .from
+            .max(handle.online.min(period.until))
+            .until(period.until);
+        self.end_of(handle) < period.until
+            || (handle.role != HandleRole::Writer && !self.has_writer(since_online))
+    }
+
+    /// Checks that a request waits only for other holders, and that no later request overtakes it.
+    fn check_request(&self, request: RequestRecord) -> Finding {
+        let call = self.call(request.call);
+        let handle = self.handle_of(call);
+        let queued = call.period.from.max(handle.online);
+        let until = call.period.until.min(self.end_of(handle));
+        if until < queued || self.may_end_session(call, queued.until(until)) {
+            return Ok(None);
+        }
+        let Some((violation, period)) = self.find_unfairness(request, queued.until(until)) else {
+            return Ok(None);
+        };
+        // The lease of a failed holder must first expire, and so must a request that it has made.
+        let since = period.from.minus(EXPIRY).until(period.until);
+        if self.has_abandoned_session(since) {
+            return Ok(None);
+        }
+        let excuse = self
+            .excuse_outage(period)
+            .or(self.is_disturbed(since).then_some(FAILOVER));
+        excuse
+            .map(Some)
+            .ok_or_else(|| format!("{violation} {period}: {}", self.describe(call)))
+    }
+
+    /// Returns whether a client may have been unable to release a key in `period`, because the
+    /// group had no writer, or whether a recovery has made all keys wait for their TTL.
+    fn has_abandoned_session(&self, period: Period) -> bool {
+        // `Groups::leave` does not release the leases of the node.
+        if self
+            .effective_calls(Method::Leave, period)
+            .any(|call| call.handle.is_none())
+        {
+            return true;
+        }
+        let first = self.leases.requests.iter().map(|it| self.call(it.call));
+        let first = first
+            .map(|call| call.period.from.max(self.handle_of(call).online))
+            .min();
+        first.is_some_and(|first| !self.has_writer(period.from.max(first).until(period.until)))
+    }
+
+    /// Returns what is wrong with a request that has waited in `waiting`, and when.
+    fn find_unfairness(
+        &self,
+        request: RequestRecord,
+        waiting: Period,
+    ) -> Option<(&'static str, Period)> {
+        // A release and the next grant are two commands.
+        let delay = 2 * self.propagation() + POLL_INTERVAL;
+        let call = self.call(request.call);
+        if call.method == Method::TryAcquire {
+            let is_granted = self
+                .leases
+                .holds
+                .iter()
+                .any(|hold| hold.request.call == request.call);
+            let requests = self.leases.requests.iter();
+            let requests =
+                requests.filter(|other| other.key == request.key && other.call != request.call);
+            let requests = requests.map(|other| self.call(other.call).period);
+            let holds = self
+                .rivals(request)
+                .map(|hold| hold.granted.until(hold.ended));
+            let is_contended = requests
+                .chain(holds)
+                .any(|other| other.extended(delay).overlaps(call.period));
+            let is_refused = call.result == CallResult::Succeeded && !is_granted;
+            return (is_refused && !is_contended).then_some((
+                "try_acquire refuses a key that no other request holds or awaits",
+                call.period,
+            ));
+        }
+        let mut holds: Vec<&HoldRecord> = self
+            .rivals(request)
+            .filter(|hold| hold.granted < waiting.until)
+            .collect();
+        holds.sort_by_key(|hold| hold.granted);
+        let mut free_since = waiting.from;
+        let mut worst = None;
+        for hold in holds {
+            let requested = self.call(hold.request.call).period.from;
+            if waiting.from.plus(delay) < requested {
+                worst = Some((
+                    "a later request overtakes a waiter that has been in the queue",
+                    waiting.from.until(hold.granted),
+                ));
+            } else if free_since.plus(delay) < hold.granted {
+                worst = Some((NOT_GRANTED, hold.granted.minus(delay).until(hold.granted)));
+            }
+            free_since = free_since.max(hold.ended);
+        }
+        if free_since.plus(delay) < waiting.until {
+            worst = Some((NOT_GRANTED, waiting.until.minus(delay).until(waiting.until)));
+        }
+        worst
+    }
+}
+
+const NOT_GRANTED: &str = "a request waits although no other request holds its key for some time";

@@ -1,0 +1,4 @@
+//! The world of collections, which uses one map.
+
+pub(super) mod calls;
+pub(super) mod model;

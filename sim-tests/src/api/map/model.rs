@@ -1,0 +1,339 @@
+//! The oracles of the map: what a read may return, and which results of writes are honest.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use smalti::collections::Version;
+use smalti::groups::Generation;
+use smalti_sim::history::{ClientId, History};
+use smalti_sim::linearizability::{CheckResult, Checker, Model};
+use smalti_sim::time::SimTime;
+
+use crate::api::excuses::Finding;
+use crate::api::journal::{
+    CallIndex, CallRecord, CallResult, Journal, Method, ProcessIndex, Stamp,
+};
+use crate::api::world::Credential;
+
+pub(super) const KEYS: u8 = 9;
+/// Two keys that every write changes together.
+pub(super) const PAIR: [u8; 2] = [3, 4];
+
+/// The id of each key's value.
+pub(super) type MapContents = BTreeMap<u8, u64>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::api) struct MapState {
+    pub(super) version: Version,
+    pub(super) contents: MapContents,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum KeyOperation {
+    Get,
+    Put(Option<u64>),
+    PutIf {
+        expected: Option<u64>,
+        new: u64,
+    },
+    /// A removal that may happen at any time after this delay.
+    Expire(Duration),
+}
+
+/// The value of a key, as far as it is known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum KeyValue {
+    Unknown,
+    Known(Option<u64>),
+}
+
+/// The part of a call that concerns one key.
+#[derive(Debug)]
+struct KeyAccess {
+    call: CallIndex,
+    key: u8,
+    operation: KeyOperation,
+    previous: KeyValue,
+}
+
+/// The contents that a read or a watch has returned.
+#[derive(Debug)]
+struct Sighting {
+    process: ProcessIndex,
+    at: Stamp,
+    state: MapState,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::api) struct MapRecords {
+    accesses: Vec<KeyAccess>,
+    sightings: Vec<Sighting>,
+    pub(in crate::api) has_large_values: bool,
+}
+
+impl MapRecords {
+    pub(super) fn access(&mut self, call: CallIndex, key: u8, operation: KeyOperation) {
+        self.accesses.push(KeyAccess {
+            call,
+            key,
+            operation,
+            previous: KeyValue::Unknown,
+        });
+    }
+
+    /// Records the value that `key` had before `call`.
+    pub(super) fn saw(&mut self, call: CallIndex, key: u8, previous: Option<u64>) {
+        let accesses = self.accesses.iter_mut();
+        for access in accesses.filter(|access| access.call == call && access.key == key) {
+            access.previous = KeyValue::Known(previous);
+        }
+    }
+}
+
+/// The keys of one generation, as independent registers.
+struct Registers {
+    initial: KeyValue,
+}
+
+impl Model for Registers {
+    type Op = (u8, KeyOperation);
+    type Output = KeyValue;
+    type State = KeyValue;
+    type Key = u8;
+
+    fn key(&self, (key, _): &Self::Op) -> u8 {
+        *key
+    }
+
+    fn initial(&self, _: &u8) -> KeyValue {
+        self.initial
+    }
+
+    fn step(
+        &self,
+        state: &KeyValue,
+        (_, operation): &Self::Op,
+        output: Option<&KeyValue>,
+    ) -> Option<KeyValue> {
+        let previous = match (*state, output.copied().unwrap_or(KeyValue::Unknown)) {
+            (known, KeyValue::Unknown) | (KeyValue::Unknown, known) => known,
+            (state, seen) => (state == seen).then_some(state)?,
+        };
+        Some(match *operation {
+            KeyOperation::Put(new) => KeyValue::Known(new),
+            KeyOperation::Expire(_) => KeyValue::Known(None),
+            KeyOperation::PutIf { expected, new } if previous == KeyValue::Known(expected) => {
+                KeyValue::Known(Some(new))
+            }
+            KeyOperation::Get | KeyOperation::PutIf { .. } => previous,
+        })
+    }
+
+    fn is_read(&self, (_, operation): &Self::Op, _: Option<&KeyValue>) -> bool {
+        *operation == KeyOperation::Get && self.initial != KeyValue::Unknown
+    }
+}
+
+impl Journal {
+    /// Records the contents that a process has seen, and checks them against earlier sightings.
+    pub(super) fn observe(&mut self, process: ProcessIndex, state: &MapState) {
+        let [first, second] = PAIR.map(|key| state.contents.get(&key));
+        if first != second {
+            self.fail(format!("a read observes a part of a batch: {state:?}"));
+        }
+        let mut earlier = self.map.sightings.iter().map(|sighting| &sighting.state);
+        if let Some(other) = earlier.find(|other| other.version == state.version && *other != state)
+        {
+            self.fail(format!(
+                "reads and watches disagree about the contents of one version: {other:?}, {state:?}"
+            ));
+        }
+        let at = self.stamp();
+        let state = state.clone();
+        self.map.sightings.push(Sighting { process, at, state });
+    }
+
+    /// Checks the map, and returns a finding for each generation.
+    pub(in crate::api) fn check_map(&self) -> Vec<Finding> {
+        let mut findings = vec![self.check_sightings().map(|()| None)];
+        let mut served: Vec<&CallRecord> = self
+            .calls
+            .iter()
+            .filter(|call| call.version.is_some())
+            .collect();
+        served.retain(|call| !self.is_foreign(call));
+        served.sort_by_key(|call| call.period.until);
+        let mut generations = Vec::new();
+        for (position, call) in served.iter().enumerate() {
+            let generation = generation_of(call).expect("the call has a version");
+            if self
+                .deletions
+                .iter()
+                .any(|it| it.generation == generation && it.at < call.period.from)
+            {
+                let violation = format!(
+                    "a deleted generation serves a call that began afterwards: {}",
+                    self.describe(call)
+                );
+                findings.push(self.excuse_loss(call.period).map(Some).ok_or(violation));
+            }
+            if !generations.contains(&generation) {
+                generations.push(generation);
+                let previous = served[..position].iter().max_by_key(|it| it.period.from);
+                findings.push(self.check_generation(generation, previous.copied(), call));
+            }
+        }
+        findings
+    }
+
+    /// Returns whether a call of the guest cannot have reached the group of the members.
+    fn is_foreign(&self, call: &CallRecord) -> bool {
+        self.is_unauthorized(call) && self.setup.guest != Some(Credential::WriteKey)
+    }
+
+    /// Checks a generation whose first result was returned by `first`. `previous` is the latest
+    /// call of an earlier generation.
+    fn check_generation(
+        &self,
+        generation: Generation,
+        previous: Option<&CallRecord>,
+        first: &CallRecord,
+    ) -> Finding {
+        let since = previous.map_or_else(Stamp::default, |call| call.period.from);
+        let period = since.until(first.period.until);
+        let excuse = self.excuse_loss(period);
+        // An in-memory group ends with its last writer, or continues from the state of a reader.
+        let since = previous.map_or_else(Stamp::default, |call| call.period.until);
+        let has_ended = !self.setup.is_durable && !self.has_writer(since.until(period.until));
+        let is_explained = previous.is_none() || has_ended || self.first_deletion(period).is_some();
+        if !is_explained && excuse.is_none() {
+            return Err(format!(
+                "a new generation replaces the acknowledged writes without a cause: {}",
+                self.describe(first)
+            ));
+        }
+        let may_inherit = previous.is_some() && (has_ended || excuse.is_some());
+        let initial = if may_inherit {
+            KeyValue::Unknown
+        } else {
+            KeyValue::Known(None)
+        };
+        match Checker::new(Registers { initial }).check(&self.history_of(generation)) {
+            CheckResult::Linearizable => Ok(excuse.filter(|_| !is_explained)),
+            CheckResult::NotLinearizable(example) => Err(format!(
+                "the history of a key in one generation of the map is not linearizable: {example}"
+            )),
+            CheckResult::Undecided { key, .. } => {
+                Err(format!("the history of key {key} is too long to check"))
+            }
+        }
+    }
+
+    /// Returns the calls that took effect in `generation`, and those with an unknown outcome.
+    fn history_of(&self, generation: Generation) -> History<(u8, KeyOperation), KeyValue> {
+        let mut stamps: Vec<Stamp> = self
+            .calls
+            .iter()
+            .flat_map(|it| [it.period.from, it.period.until])
+            .collect();
+        stamps.sort();
+        // Events of one simulation step have equal times, so the history uses their ranks.
+        let rank = |stamp| SimTime::from_nanos(stamps.partition_point(|it| *it < stamp) as u64);
+        let mut history = History::new();
+        for (client, access) in self.map.accesses.iter().enumerate() {
+            let call = self.call(access.call);
+            if call.is_refused() || self.is_foreign(call) {
+                continue;
+            }
+            let client = ClientId(client as u32);
+            let operation = (access.key, access.operation);
+            if let KeyOperation::Expire(ttl) = access.operation {
+                // A stamp can be earlier than its event by one simulation step.
+                let earliest = call.period.from.plus(ttl - Duration::from_millis(20));
+                history.call(client, operation, rank(earliest));
+            } else if call.result != CallResult::Succeeded {
+                history.call(client, operation, rank(call.period.from));
+            } else if generation_of(call) == Some(generation) {
+                let id = history.call(client, operation, rank(call.period.from));
+                history.returned(id, access.previous, rank(call.period.until));
+            }
+        }
+        history
+    }
+
+    /// Checks where each value that was seen comes from.
+    fn check_sightings(&self) -> Result<(), String> {
+        if let Some(call) = self.calls.iter().find(|call| {
+            let writes = matches!(call.method, Method::Write | Method::Removal);
+            writes && call.version.is_some() && self.is_unauthorized(call) && !self.is_foreign(call)
+        }) {
+            return Err(format!(
+                "a client without the write key writes: {}",
+                self.describe(call)
+            ));
+        }
+        for sighting in &self.map.sightings {
+            let is_outside = self.is_outside(sighting.process, sighting.at);
+            for (key, id) in &sighting.state.contents {
+                let write = self.call(CallIndex(*id as usize));
+                let violation = if write.is_refused() {
+                    "a write has an effect although its error denies that"
+                } else if is_outside && !self.process(write.process).is_guest {
+                    "the guest reads a value of the members"
+                } else if !self.process(sighting.process).is_guest && self.is_unauthorized(write) {
+                    "a member has a value that the guest has written"
+                } else if self.is_overtaken(write, *key, sighting) {
+                    "a cancelled write is applied after a later write of its handle"
+                } else {
+                    continue;
+                };
+                return Err(format!(
+                    "{violation}: key {key} at {:?}: {}",
+                    sighting.at.time,
+                    self.describe(write)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether `process` lacked the right to read at the time `at`.
+    fn is_outside(&self, process: ProcessIndex, at: Stamp) -> bool {
+        self.process(process).is_guest
+            && match self.setup.guest {
+                Some(Credential::Ticket) => self.admitted.is_none_or(|admitted| at < admitted),
+                lacking => lacking == Some(Credential::GroupKey),
+            }
+    }
+
+    /// Returns whether `sighting` has the value of a cancelled write that was still missing after a
+    /// later write of the same handle.
+    fn is_overtaken(&self, write: &CallRecord, key: u8, sighting: &Sighting) -> bool {
+        let MapState { version, contents } = &sighting.state;
+        let is_later = |call: &&CallRecord| {
+            call.handle == write.handle
+                && matches!(call.method, Method::Write | Method::Removal)
+                && write.period.until < call.period.from
+        };
+        let lacks_value_since = |since: Version| {
+            let mut states = self.map.sightings.iter().map(|other| &other.state);
+            states.any(|state| {
+                [since, state.version]
+                    .iter()
+                    .all(|it| it.generation == version.generation)
+                    && (since.index..version.index).contains(&state.version.index)
+                    && state.contents.get(&key) != contents.get(&key)
+            })
+        };
+        let mut later = self
+            .calls
+            .iter()
+            .filter(is_later)
+            .filter_map(|call| call.version);
+        write.result == CallResult::Unfinished && later.any(lacks_value_since)
+    }
+}
+
+fn generation_of(call: &CallRecord) -> Option<Generation> {
+    call.version.map(|version| version.generation)
+}

@@ -1,0 +1,212 @@
+//! `api`: tiny generated applications, which call the public API in random orders.
+//!
+//! A *world* has one to four nodes, one feature, and 10 to 50 steps.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `world`, `actions` | A world as plain data, which can be shrunk, printed and saved |
+//! | `generator` | The world that a seed selects |
+//! | `engine`, `faults` | The script that runs the steps and injects the faults |
+//! | `audit` | The end of a run, where each node must be able to use the feature |
+//! | `process`, `handles` | The application on each node |
+//! | `groups`, `map`, `leases`, `guest` | The calls of each feature, and its model |
+//! | `journal`, `context` | What the application has done and seen, and what that permits |
+//! | `causes` | The oracles that every error has a cause, and that every call ends |
+//! | `excuses`, `defects` | The failures that the oracles accept |
+
+mod actions;
+mod audit;
+mod causes;
+mod context;
+mod defects;
+mod engine;
+mod excuses;
+mod faults;
+mod generator;
+mod groups;
+mod guest;
+mod handles;
+mod journal;
+mod leases;
+mod map;
+mod process;
+mod world;
+
+use std::sync::OnceLock;
+
+use smalti_base::Mutant;
+use smalti_sim::faults::FaultSchedule;
+
+use self::actions::{GuestCall, StepAction};
+use self::defects::OPEN_DEFECTS;
+use self::engine::CheckedRun;
+use self::world::Subject;
+use crate::{Excuse, Nodes, Options, Outcome, Scenario};
+
+/// The variable that names the saved world of an open defect whose seeds fail instead of being
+/// excused, so that they can be replayed and shrunk.
+const DEFECT_VARIABLE: &str = "SMALTI_DEFECT";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WorldKind {
+    Collections,
+    Leases,
+    Guest,
+}
+
+/// A scenario whose seeds take turns among some kinds of worlds.
+pub struct Worlds {
+    name: &'static str,
+    description: &'static str,
+    kinds: &'static [WorldKind],
+    coverage_points: OnceLock<Vec<&'static str>>,
+}
+
+/// The scenario `api`.
+pub static ALL: Worlds = Worlds::new(
+    "api",
+    "generated applications get the results that the book promises",
+    &[WorldKind::Collections, WorldKind::Leases, WorldKind::Guest],
+);
+
+/// The scenario `api-collections`.
+pub static COLLECTIONS: Worlds = Worlds::new(
+    "api-collections",
+    "the worlds of `api` that use a map",
+    &[WorldKind::Collections],
+);
+
+/// The scenario `api-leases`.
+pub static LEASES: Worlds = Worlds::new(
+    "api-leases",
+    "the worlds of `api` that use leases",
+    &[WorldKind::Leases],
+);
+
+/// The scenario `api-guest`.
+pub static GUEST: Worlds = Worlds::new(
+    "api-guest",
+    "the worlds of `api` in which one node lacks a key or a ticket",
+    &[WorldKind::Guest],
+);
+
+impl Worlds {
+    const fn new(
+        name: &'static str,
+        description: &'static str,
+        kinds: &'static [WorldKind],
+    ) -> Self {
+        Self {
+            name,
+            description,
+            kinds,
+            coverage_points: OnceLock::new(),
+        }
+    }
+}
+
+impl WorldKind {
+    fn coverage_points(self) -> Vec<&'static str> {
+        let actions = match self {
+            Self::Collections => generator::actions_of(Subject::Map),
+            Self::Leases => generator::actions_of(Subject::Leases),
+            Self::Guest => GuestCall::ALL
+                .iter()
+                .copied()
+                .map(StepAction::Guest)
+                .collect(),
+        };
+        let mut points: Vec<_> = actions
+            .into_iter()
+            .map(StepAction::coverage_point)
+            .collect();
+        if self != Self::Guest {
+            points.extend([
+                audit::OPERATOR_NEEDED,
+                audit::MINORITY_FAILED,
+                audit::NOTHING_REMAINED,
+                faults::ROLLED_BACK,
+            ]);
+        }
+        points
+    }
+}
+
+impl Scenario for Worlds {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn description(&self) -> &'static str {
+        self.description
+    }
+
+    fn nodes(&self) -> Nodes {
+        Nodes {
+            default: 3,
+            min: 2,
+            max: 4,
+        }
+    }
+
+    fn coverage_points(&self) -> &'static [&'static str] {
+        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST]
+            .into_iter()
+            .find(|it| it.name == self.name);
+        scenario
+            .expect("each scenario is a static")
+            .coverage_points
+            .get_or_init(|| {
+                let mut points: Vec<_> = self
+                    .kinds
+                    .iter()
+                    .flat_map(|kind| kind.coverage_points())
+                    .collect();
+                if self.kinds.len() > 1 {
+                    points.extend(causes::ERROR_KINDS.map(|(_, point)| point));
+                }
+                points.sort_unstable();
+                points.dedup();
+                points
+            })
+    }
+
+    fn required_points(&self) -> &'static [&'static str] {
+        self.coverage_points()
+    }
+
+    fn excuses(&self) -> &'static [Excuse] {
+        static EXCUSES: OnceLock<Vec<Excuse>> = OnceLock::new();
+        let defects = OPEN_DEFECTS.iter().map(|defect| defect.excuse);
+        EXCUSES.get_or_init(|| excuses::ALL.into_iter().chain(defects).collect())
+    }
+
+    fn run(&self, seed: u64, options: &Options) -> Outcome {
+        let kind = self.kinds[(seed % self.kinds.len() as u64) as usize];
+        let nodes = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
+        let mut world = generator::generate(kind, seed, nodes);
+        let operations = world.restrict(options.operations.as_ref());
+        Mutant::enable_on_thread(options.mutant);
+        let CheckedRun {
+            mut outcome,
+            journal,
+        } = engine::run(&world, options);
+        let reported = std::env::var(DEFECT_VARIABLE).unwrap_or_default();
+        let defect = outcome.failure.as_ref().and_then(|violation| {
+            OPEN_DEFECTS
+                .iter()
+                .find(|defect| (defect.explains)(&journal, violation))
+        });
+        if let Some(defect) = defect.filter(|defect| defect.world != reported) {
+            outcome.coverage.reach(defect.excuse.name);
+            outcome.failure = None;
+        }
+        Outcome {
+            generated: world.describe(),
+            operations,
+            // The faults are steps, so shrinking removes them as operations.
+            schedule: Some(FaultSchedule::default()),
+            ..outcome
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The application that runs on each node, and the recording of its calls.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use smalti::collections::{MapWriter, Version};
+use smalti::{Error, Network};
+use smalti_sim::{AppResult, timeout};
+use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, spawn_local};
+
+use super::actions::{Argument, StepAction};
+use super::causes::ERROR_KINDS;
+use super::handles::AppHandle;
+use super::journal::{
+    CallFailure, CallIndex, CallRecord, CallResult, HandleIndex, Journal, Method, ProcessIndex,
+    ProcessRecord, Stamp,
+};
+use super::leases::calls::HeldLease;
+use super::map::calls::MapValue;
+use super::map::model::MapState;
+use super::world::{WorldSetup, WorldStep};
+
+/// Work that the script runs in a process.
+pub(super) type Errand = Box<dyn FnOnce(Rc<AppProcess>) -> LocalBoxFuture<'static, ()>>;
+
+/// The state that the script and the processes of a run share.
+pub(super) struct WorldRun {
+    pub(super) setup: WorldSetup,
+    pub(super) journal: RefCell<Journal>,
+    /// The running process of each node.
+    pub(super) inboxes: RefCell<BTreeMap<usize, Inbox>>,
+}
+
+pub(super) struct Inbox {
+    pub(super) process: ProcessIndex,
+    pub(super) sender: mpsc::UnboundedSender<Errand>,
+}
+
+pub(super) struct AppProcess {
+    pub(super) run: Rc<WorldRun>,
+    pub(super) index: ProcessIndex,
+    pub(super) node: usize,
+    pub(super) is_guest: bool,
+    pub(super) network: Network,
+    /// The open handles, with the newest one first.
+    pub(super) handles: RefCell<VecDeque<Rc<AppHandle>>>,
+    pub(super) leases: RefCell<VecDeque<Rc<HeldLease>>>,
+    pub(super) last_read: RefCell<Option<MapState>>,
+    /// The maps that the guest has opened under the hosted prefix.
+    pub(super) other_maps: RefCell<Vec<MapWriter<u8, MapValue>>>,
+    /// The number of tasks that remain when the application uses no group.
+    pub(super) idle_tasks: Cell<usize>,
+    steps: RefCell<Vec<AbortHandle>>,
+}
+
+/// Runs the errands of the script on `node`.
+pub(super) async fn main(run: Rc<WorldRun>, node: usize, network: Network) -> AppResult {
+    let process = Rc::new(AppProcess::new(run, node, network));
+    process.start().await?;
+    let (sender, mut errands) = mpsc::unbounded_channel::<Errand>();
+    let inbox = Inbox {
+        process: process.index,
+        sender,
+    };
+    process.run.inboxes.borrow_mut().insert(node, inbox);
+    while let Some(errand) = errands.recv().await {
+        let task = spawn_local(errand(process.clone()));
+        process.steps.borrow_mut().push(task.abort_handle());
+    }
+    // The sender is dropped at a crash, which takes effect after this poll.
+    std::future::pending().await
+}
+
+impl AppProcess {
+    fn new(run: Rc<WorldRun>, node: usize, network: Network) -> Self {
+        let mut journal = run.journal.borrow_mut();
+        let is_guest = run.setup.is_guest(node) && journal.admitted.is_none();
+        let index = ProcessIndex(journal.processes.len());
+        journal.processes.push(ProcessRecord {
+            node,
+            is_guest,
+            stopped: Stamp::NEVER,
+            hosts_since: Stamp::NEVER,
+        });
+        drop(journal);
+        Self {
+            run,
+            index,
+            node,
+            is_guest,
+            idle_tasks: Cell::new(smalti_core::testing::group_tasks(&network)),
+            network,
+            handles: RefCell::default(),
+            leases: RefCell::default(),
+            last_read: RefCell::default(),
+            other_maps: RefCell::default(),
+            steps: RefCell::default(),
+        }
+    }
+
+    pub(super) fn journal(&self) -> RefMut<'_, Journal> {
+        self.run.journal.borrow_mut()
+    }
+
+    pub(super) fn fail(&self, violation: impl std::fmt::Display) {
+        self.journal()
+            .fail(format!("{violation} (on n{})", self.node));
+    }
+
+    pub(super) async fn perform(self: Rc<Self>, step: WorldStep) {
+        let argument = Argument(step.argument);
+        // The journal has each error, and the oracles check its cause after the run.
+        let action = async {
+            match step.action {
+                StepAction::Group(call) => drop(self.call_group(call, argument).await),
+                StepAction::Map(call) => drop(self.call_map(call, argument).await),
+                StepAction::Lease(call) => drop(self.call_leases(call, argument).await),
+                StepAction::Guest(call) => drop(self.call_as_guest(call, argument).await),
+                StepAction::Node(action) => unreachable!("the script performs {action:?}"),
+            }
+        };
+        match step.cancel_after_ms {
+            Some(delay) => drop(timeout(Duration::from_millis(delay), action).await),
+            None => action.await,
+        }
+    }
+
+    /// Cancels all errands, except for the one that calls this method.
+    pub(super) fn cancel_steps(&self) {
+        let current = tokio::task::id();
+        let steps = self.steps.take();
+        steps
+            .iter()
+            .filter(|step| step.id() != current)
+            .for_each(AbortHandle::abort);
+    }
+
+    /// Records the start of a call.
+    pub(super) fn begin(&self, method: Method, handle: Option<HandleIndex>) -> RunningCall<'_> {
+        tracing::info!(?method, ?handle, "call begins");
+        let mut journal = self.journal();
+        let from = journal.stamp();
+        journal.calls.push(CallRecord {
+            process: self.index,
+            method,
+            handle,
+            period: from.until(Stamp::NEVER),
+            result: CallResult::Unfinished,
+            version: None,
+        });
+        RunningCall {
+            process: self,
+            index: CallIndex(journal.calls.len() - 1),
+        }
+    }
+}
+
+/// A call whose end is recorded when this guard is dropped.
+pub(super) struct RunningCall<'a> {
+    process: &'a AppProcess,
+    pub(super) index: CallIndex,
+}
+
+impl RunningCall<'_> {
+    /// Records the result of the call.
+    pub(super) fn end<T>(self, result: Result<T, impl Into<Error>>) -> Result<T, Error> {
+        self.end_at(result, |_| None)
+    }
+
+    /// Records the result of a call that returns a version.
+    pub(super) fn end_at<T>(
+        self,
+        result: Result<T, impl Into<Error>>,
+        version: impl FnOnce(&T) -> Option<Version>,
+    ) -> Result<T, Error> {
+        let result: Result<T, Error> = result.map_err(Into::into);
+        let journal = &mut *self.process.journal();
+        let record = &mut journal.calls[self.index.0];
+        match &result {
+            Ok(output) => {
+                record.result = CallResult::Succeeded;
+                record.version = version(output);
+            }
+            Err(error) => {
+                record.result = CallResult::Failed(CallFailure {
+                    kind: error.kind(),
+                    message: error.to_string(),
+                    may_have_applied: error.may_have_applied(),
+                });
+                let points = ERROR_KINDS.iter().filter(|(kind, _)| *kind == error.kind());
+                points.for_each(|(_, point)| journal.coverage.reach(point));
+            }
+        }
+        result
+    }
+}
+
+impl Drop for RunningCall<'_> {
+    fn drop(&mut self) {
+        let mut journal = self.process.journal();
+        let until = journal.stamp();
+        let record = &mut journal.calls[self.index.0];
+        record.period.until = until;
+        tracing::info!(method = ?record.method, result = ?record.result, version = ?record.version, "call ends");
+    }
+}
