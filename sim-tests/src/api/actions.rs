@@ -37,8 +37,8 @@ actions! {
     /// A call that opens or ends a handle or a member.
     GroupCall {
         Writer, OnlineWriter, Reader, Client, JoinOnly, OtherSettings, WrongKeyType,
-        WrongValueType, Host, DropHandle, Leave, LeaveAll, Delete, Recreate, Transfer, Inspect,
-        OpenUnrelated,
+        WrongValueType, Host, DropHandle, DropAll, Leave, LeaveAll, Delete, Recreate, Transfer,
+        Inspect, OpenUnrelated,
     }
 }
 
@@ -185,6 +185,7 @@ fn describe_group_call(call: GroupCall, argument: Argument, handle: &str) -> Str
         GroupCall::WrongValueType => "drop(Map::<_, bool>::builder().online_writer())".to_owned(),
         GroupCall::Host => "network.host(prefix)".to_owned(),
         GroupCall::DropHandle => format!("drop({handle})"),
+        GroupCall::DropAll => "drop(handles)".to_owned(),
         GroupCall::Leave => format!("{handle}.leave()"),
         GroupCall::LeaveAll => "groups.leave(group) for each of groups.joined()".to_owned(),
         GroupCall::Delete => format!("{handle}.delete()"),

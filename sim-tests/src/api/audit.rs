@@ -76,8 +76,13 @@ impl Script {
     async fn end_steps(&self, steps: &[Completion]) {
         self.repair_all().await;
         let guest = self.run.setup.nodes.len() - 1;
-        if self.journal().admitted.is_some() && self.journal().violation.is_none() {
-            self.begin_outage(guest, NodeAction::Shutdown, None);
+        if self.journal().admitted.is_some() {
+            // New keys are deployed with a rolling restart.
+            for node in 0..=guest {
+                self.begin_outage(node, NodeAction::Shutdown, None);
+                self.repair_faults().await;
+                self.sleep(Duration::from_secs(1)).await;
+            }
             self.repair_all().await;
         }
         let is_overdue = || {
@@ -100,7 +105,9 @@ impl Script {
         let nodes: Vec<usize> = (0..=guest).collect();
         self.on_each(&nodes, "drop its futures", async |process| {
             process.cancel_steps();
-            process.leases.take();
+            process.leases.take().iter().for_each(|lease| {
+                lease.poll();
+            });
             let is_usual = |handle: &Rc<AppHandle>| {
                 process.journal().handle(handle.index()).declaration == Declaration::Usual
             };

@@ -12,9 +12,12 @@ use super::journal::{
     CallFailure, CallRecord, CallResult, Declaration, HandleIndex, HandleRecord, HandleRole,
     Journal, Method, Period, ProcessIndex, Stamp,
 };
+use super::world::Subject;
 
 /// The default of `graceful_departure_window`.
 const DEPARTURE_WINDOW: Duration = Duration::from_secs(15);
+/// The limit of a transfer of the leadership, which is two election timeouts of the slowest node.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time within which a member must come online if nothing prevents that.
 const ONLINE_WITHIN: Duration = FAILOVER;
 
@@ -85,7 +88,7 @@ impl Journal {
                 .first_deletion(Stamp::default().until(lifetime.until))
                 .is_some(),
             _ => self
-                .first_mistyped_member()
+                .first_mistyped_member(Declaration::WrongKeyType)
                 .is_some_and(|at| at <= lifetime.until),
         }
     }
@@ -101,13 +104,16 @@ impl Journal {
             Method::Open | Method::Read if is_client => timeout,
             // This is the query timeout.
             Method::Read => Duration::from_secs(2),
+            // A set of leases first releases its keys.
+            Method::Open | Method::Leave if self.setup.subject != Subject::Map => {
+                2 * timeout + DEPARTURE_WINDOW
+            }
             // An open waits until the node's previous member has left.
             Method::Open | Method::OpenUnrelated | Method::Leave | Method::Shutdown => {
                 DEPARTURE_WINDOW
             }
             Method::Host => Duration::ZERO,
-            // These are two election timeouts of the slowest node.
-            Method::Transfer | Method::FutileTransfer => Duration::from_secs(6),
+            Method::Transfer | Method::FutileTransfer => TRANSFER_TIMEOUT,
             Method::Inspect | Method::Admin(_) => Duration::from_secs(30),
             Method::Write
             | Method::Removal
@@ -159,7 +165,7 @@ impl Journal {
             ErrorKind::LimitExceeded => {
                 explained(self.admitted.is_some_and(|at| at <= call.period.until))
             }
-            _ if call.method == Method::FutileTransfer => Ok(None),
+            _ if call.method == Method::FutileTransfer || self.follows_transfer(call) => Ok(None),
             // A durable member retains the last copy.
             ErrorKind::FailedPrecondition
                 if call.method == Method::Leave
@@ -169,9 +175,18 @@ impl Journal {
                 Ok(None)
             }
             ErrorKind::Unavailable
+            | ErrorKind::Busy
             | ErrorKind::TimedOut
             | ErrorKind::FailedPrecondition
             | ErrorKind::Stopped => self.check_unavailability(call, call.period),
+            ErrorKind::InvalidInput | ErrorKind::Incompatible => {
+                let mut wrong =
+                    [Declaration::WrongKeyType, Declaration::WrongValueType].into_iter();
+                wrong
+                    .find_map(|it| self.excuse_wrong_type(it, call.period))
+                    .map(Some)
+                    .ok_or(())
+            }
             _ => self.excuse_loss(call.period).map(Some).ok_or(()),
         };
         finding.map_err(|()| {
@@ -216,11 +231,25 @@ impl Journal {
     }
 
     /// Returns whether a writer on another node could have taken the data of a leaving member.
-    fn has_successor(&self, leave: &CallRecord) -> bool {
+    pub(super) fn has_successor(&self, leave: &CallRecord) -> bool {
         let node = self.process(leave.process).node;
         self.writer_nodes(leave.period)
             .iter()
             .any(|other| *other != node)
+    }
+
+    /// Returns whether `call` is a transfer that meets another one, or the new leader of another one.
+    fn follows_transfer(&self, call: &CallRecord) -> bool {
+        let is_transfer =
+            |it: &CallRecord| matches!(it.method, Method::Transfer | Method::FutileTransfer);
+        let mut others = self
+            .calls
+            .iter()
+            .filter(|it| is_transfer(it) && it.period != call.period);
+        is_transfer(call)
+            && others.any(|it| {
+                !it.is_refused() && it.period.extended(TRANSFER_TIMEOUT).overlaps(call.period)
+            })
     }
 
     /// Returns whether a member was opened or ended shortly before or during `period`.

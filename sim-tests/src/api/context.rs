@@ -158,9 +158,9 @@ impl Journal {
             .any(|disturbance| disturbance.overlaps(period))
     }
 
-    /// Returns the time at which a member was first opened with a wrong key type, unless a handle
-    /// or a host made that fail. Such a member stops at the next write.
-    pub(super) fn first_mistyped_member(&self) -> Option<Stamp> {
+    /// Returns the time at which a member was first opened with a wrong type, unless a handle or a
+    /// host made that fail. A member with a wrong key type stops at the next write.
+    pub(super) fn first_mistyped_member(&self, declaration: Declaration) -> Option<Stamp> {
         let is_refused = |wrong: &HandleRecord| {
             let is_running = |other: &HandleRecord| {
                 other.process == wrong.process
@@ -176,20 +176,14 @@ impl Journal {
         };
         let mut handles = self.handles.iter();
         let is_mistyped = |it: &&HandleRecord| {
-            it.declaration == Declaration::WrongKeyType
-                && !self.process(it.process).is_guest
-                && !is_refused(it)
+            it.declaration == declaration && !self.process(it.process).is_guest && !is_refused(it)
         };
         handles.find(is_mistyped).map(|handle| handle.period.from)
     }
 
-    /// Returns the start of the first fault that can lose a majority of the copies, or that can
-    /// cause a split brain.
-    pub(super) fn first_untolerated_fault(&self) -> Option<Stamp> {
-        let mut faults = self.faults.iter();
-        faults
-            .find(|fault| !self.tolerates(fault))
-            .map(|fault| fault.period.from)
+    /// Returns the faults that can lose a majority of the copies, or can cause a split brain.
+    pub(super) fn untolerated_faults(&self) -> impl Iterator<Item = &FaultRecord> {
+        self.faults.iter().filter(|fault| !self.tolerates(fault))
     }
 
     fn tolerates(&self, fault: &FaultRecord) -> bool {

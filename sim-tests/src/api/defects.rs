@@ -4,7 +4,10 @@
 //! defect, so that frequent failures do not hide rare ones. The fix of a defect moves its world to
 //! the regression tests, and deletes its entry here.
 
-use super::journal::Journal;
+use super::actions::{AdminCommand, NodeAction};
+use super::context::FAILOVER;
+use super::journal::{CallRecord, CallResult, Declaration, Journal, Method, Stamp};
+use super::world::Credential;
 use crate::Excuse;
 
 pub(super) struct OpenDefect {
@@ -25,10 +28,133 @@ const fn excuse(name: &'static str, limit_ppm: u32) -> Excuse {
     }
 }
 
-pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[OpenDefect {
-    excuse: excuse("A guest can use up the groups of a host", 100_000),
-    world: "guest-fills-host",
-    explains: |journal, violation| {
-        journal.has_guest_groups && violation.contains("joined the maximum")
+pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
+    OpenDefect {
+        excuse: excuse(
+            "Deleted data returns with a node that has missed more than eight deletions",
+            20_000,
+        ),
+        world: "nine-missed-deletions",
+        explains: |journal, _| has_missed_nine_deletions(journal),
     },
-}];
+    OpenDefect {
+        excuse: excuse(
+            "Two nodes can hold an in-memory lease if one of them is a client",
+            20_000,
+        ),
+        world: "two-holders",
+        explains: |journal, violation| {
+            !journal.setup.is_durable
+                && (violation.contains("two holders") || violation.contains("fencing token"))
+                && violation.contains("of a Client")
+        },
+    },
+    OpenDefect {
+        excuse: excuse(
+            "A deletion that the members have ignored can take effect later",
+            20_000,
+        ),
+        world: "ignored-deletion",
+        explains: |journal, _| has_ignored_deletion(journal),
+    },
+    OpenDefect {
+        excuse: excuse(
+            "A node without a ticket can use up the groups of a host",
+            50_000,
+        ),
+        world: "guest-fills-host",
+        explains: |journal, violation| {
+            journal.has_guest_groups && violation.contains("joined the maximum")
+        },
+    },
+    OpenDefect {
+        excuse: excuse(
+            "`Groups::leave` can report the shutdown of a running node",
+            20_000,
+        ),
+        world: "leave-reports-shutdown",
+        explains: |_, violation| {
+            violation.starts_with("Leave fails with Stopped")
+                && violation.contains("the node has shut down")
+        },
+    },
+    OpenDefect {
+        excuse: excuse(
+            "In a group of three, a rolled-back voter never counts again",
+            20_000,
+        ),
+        world: "rolled-back-voter",
+        explains: |journal, violation| has_unreplaced_rollback(journal) && is_outage(violation),
+    },
+    OpenDefect {
+        excuse: excuse(
+            "A member that leaves while it receives the only vote stops its group",
+            5_000,
+        ),
+        world: "leave-during-handover",
+        explains: |journal, violation| has_stalled_handover(journal) && is_outage(violation),
+    },
+];
+
+fn has_missed_nine_deletions(journal: &Journal) -> bool {
+    // A node needs some time to reconnect, and a member with a wrong key type stops.
+    let absences = journal
+        .faults
+        .iter()
+        .map(|fault| fault.period.extended(FAILOVER));
+    let stopped = journal.first_mistyped_member(Declaration::WrongKeyType);
+    absences
+        .chain(stopped.map(|at| at.until(Stamp::NEVER)))
+        .any(|absence| {
+            let deletions = journal.deletions.iter();
+            deletions
+                .filter(|it| absence.contains(it.at.until(it.at)))
+                .count()
+                > 8
+        })
+}
+
+/// Returns whether a member has waited in vain to leave, although a writer could have replaced it.
+fn has_stalled_handover(journal: &Journal) -> bool {
+    journal.calls.iter().any(|call| {
+        let is_last = matches!(&call.result, CallResult::Failed(it) if it.message.contains("last durable copy"));
+        is_last && call.period.length() > FAILOVER && journal.has_successor(call)
+    })
+}
+
+/// Returns whether the guest has deleted its own member, and has received a ticket afterwards.
+fn has_ignored_deletion(journal: &Journal) -> bool {
+    let deletes = |call: &CallRecord| {
+        call.method == Method::Admin(Some(AdminCommand::Delete)) && !call.is_refused()
+    };
+    journal.setup.guest == Some(Credential::Ticket)
+        && journal.admitted.is_some()
+        && journal.calls.iter().any(deletes)
+}
+
+/// Returns whether a node was rolled back while no fourth writer could take its vote.
+fn has_unreplaced_rollback(journal: &Journal) -> bool {
+    let mut rollbacks = journal
+        .faults
+        .iter()
+        .filter(|it| it.action == NodeAction::RollBack);
+    rollbacks.any(|rollback| {
+        journal
+            .writer_nodes(rollback.period.extended(FAILOVER))
+            .len()
+            < 3
+    })
+}
+
+/// Returns whether a violation is a lack of progress, as opposed to a wrong result.
+fn is_outage(violation: &str) -> bool {
+    let phrases = [
+        "after the last step",
+        "without a cause: the",
+        "does not come online",
+        "a request waits",
+        "a lease is lost",
+        "Leave fails",
+    ];
+    phrases.iter().any(|phrase| violation.contains(phrase))
+}

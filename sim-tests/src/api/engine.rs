@@ -11,7 +11,7 @@ use smalti_sim::faults::{FaultPlan, LinkFaults};
 use smalti_sim::internal::with_groups_max;
 use smalti_sim::{Control, Simulation};
 
-use super::actions::{Argument, GroupCall, StepAction};
+use super::actions::{Argument, GroupCall, GuestCall, StepAction};
 use super::excuses::OPERATIONS;
 use super::faults::Outage;
 use super::journal::Journal;
@@ -23,6 +23,8 @@ use crate::{Options, Outcome};
 pub(super) const LOWERED_GROUPS_MAX: usize = 6;
 /// The size in bytes of a small disk, which a few large values fill.
 const SMALL_DISK: u64 = 2 << 20;
+
+pub(super) const GUEST_CLI: &str = "cli";
 
 pub(super) fn host_name(node: usize) -> String {
     format!("n{node}")
@@ -40,6 +42,7 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
         setup: world.setup.clone(),
         journal: RefCell::new(Journal::new(world.setup.clone())),
         inboxes: RefCell::default(),
+        guest_cli: RefCell::default(),
     });
     // The world determines the faults and the operations.
     let options = Options {
@@ -48,6 +51,7 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
         ..options.clone()
     };
     let mut outcome = run_simulation(simulation(world, &run), &options);
+    run.guest_cli.take();
     let mut journal = run.journal.take();
     let findings = journal.calls.iter().map(|call| journal.check_call(call));
     let findings = findings
@@ -99,6 +103,17 @@ fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
             },
             move |network| process::main(run.clone(), node, network),
         );
+    }
+    if world
+        .steps
+        .iter()
+        .any(|step| step.action == StepAction::Guest(GuestCall::Operate))
+    {
+        let run = run.clone();
+        simulation = simulation.service(GUEST_CLI, move |network| {
+            run.guest_cli.replace(Some(network));
+            std::future::pending()
+        });
     }
     let run = run.clone();
     let world = world.clone();

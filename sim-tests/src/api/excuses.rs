@@ -2,7 +2,8 @@
 //!
 //! The open defects in [`defects`](super::defects) are the only other excuses.
 
-use super::journal::{Journal, Period};
+use super::actions::NodeAction;
+use super::journal::{Declaration, FaultRecord, Journal, Period};
 use crate::Excuse;
 
 /// The coverage point that counts the calls and the leases of a run.
@@ -22,14 +23,14 @@ pub(super) const LOST_MAJORITY: Excuse = Excuse {
     limit_ppm: 20_000,
 };
 
-pub(super) const WRONG_KEY_TYPE: Excuse = Excuse {
-    name: "an operation failed or lost data after a member had a wrong key type",
+pub(super) const WRONG_TYPE: Excuse = Excuse {
+    name: "an operation failed or lost data after a member had a wrong type",
     basis: "assumption 1",
     out_of: Some(OPERATIONS),
     limit_ppm: 5_000,
 };
 
-pub(super) const ALL: [Excuse; 3] = [FAILOVER, LOST_MAJORITY, WRONG_KEY_TYPE];
+pub(super) const ALL: [Excuse; 3] = [FAILOVER, LOST_MAJORITY, WRONG_TYPE];
 
 /// The result of an oracle for one observation.
 pub(super) type Finding = Result<Option<Excuse>, String>;
@@ -41,15 +42,13 @@ impl Journal {
             return None;
         }
         if self
-            .first_untolerated_fault()
-            .is_some_and(|at| at <= period.until)
+            .untolerated_faults()
+            .any(|fault| fault.period.from <= period.until)
         {
             return Some(LOST_MAJORITY);
         }
-        let is_mistyped = self
-            .first_mistyped_member()
-            .is_some_and(|at| at <= period.until);
-        (is_mistyped && !self.setup.is_durable).then_some(WRONG_KEY_TYPE)
+        self.excuse_wrong_type(Declaration::WrongKeyType, period)
+            .filter(|_| !self.setup.is_durable)
     }
 
     /// Returns the excuse for a group that was unavailable at some time in `period`.
@@ -57,11 +56,32 @@ impl Journal {
         if self.is_disturbed(period) {
             return Some(FAILOVER);
         }
-        let is_mistyped = self
-            .first_mistyped_member()
-            .is_some_and(|at| at <= period.until)
-            && self.settled.is_none_or(|settled| period.from <= settled);
         self.excuse_loss(period)
-            .or(is_mistyped.then_some(WRONG_KEY_TYPE))
+            .or_else(|| self.excuse_wrong_type(Declaration::WrongKeyType, period))
+    }
+
+    /// Returns the excuse for the effects of a member that was opened as `declaration`.
+    pub(super) fn excuse_wrong_type(
+        &self,
+        declaration: Declaration,
+        period: Period,
+    ) -> Option<Excuse> {
+        let is_mistyped = self
+            .first_mistyped_member(declaration)
+            .is_some_and(|at| at <= period.until);
+        let is_repaired = self.settled.is_some_and(|settled| settled < period.from);
+        (is_mistyped && !is_repaired).then_some(WRONG_TYPE)
+    }
+
+    /// Returns the excuse for two generations that were active together by the end of `period`.
+    pub(super) fn excuse_split_brain(&self, period: Period) -> Option<Excuse> {
+        let can_split = |fault: &FaultRecord| {
+            self.setup.uses_mdns
+                || matches!(fault.action, NodeAction::Partition | NodeAction::Freeze)
+        };
+        let mut faults = self.untolerated_faults();
+        let may_be_split =
+            faults.any(|fault| can_split(fault) && fault.period.from <= period.until);
+        self.excuse_loss(period).filter(|_| may_be_split)
     }
 }

@@ -7,7 +7,7 @@ use smalti_sim::disk::FileDamage;
 
 use super::actions::{Argument, NodeAction};
 use super::context::FAILOVER;
-use super::engine::{Completion, Script, host_name};
+use super::engine::{Completion, GUEST_CLI, Script, host_name};
 use super::journal::{FaultRecord, Method, Stamp};
 
 /// The current fault of one node.
@@ -43,7 +43,7 @@ impl Script {
 
     /// Starts a fault, unless the node already has one.
     pub(super) fn begin_outage(&self, node: usize, action: NodeAction, duration: Option<Duration>) {
-        if self.outages.borrow().contains_key(&node) {
+        if self.outages.borrow().contains_key(&node) || self.journal().violation.is_some() {
             return;
         }
         let from = self.journal().stamp();
@@ -81,7 +81,13 @@ impl Script {
 
     fn others(&self, node: usize) -> Vec<String> {
         let others = (0..self.run.setup.nodes.len()).filter(|other| *other != node);
-        others.map(host_name).collect()
+        let cli = self
+            .run
+            .guest_cli
+            .borrow()
+            .is_some()
+            .then(|| GUEST_CLI.to_owned());
+        others.map(host_name).chain(cli).collect()
     }
 
     fn stop(&self, node: usize) {
@@ -132,8 +138,8 @@ impl Script {
         }
     }
 
-    /// Ends all faults, and waits until they no longer excuse anything.
-    pub(super) async fn repair_all(&self) {
+    /// Ends all faults, and waits until all nodes are running.
+    pub(super) async fn repair_faults(&self) {
         for outage in self.outages.borrow_mut().values_mut() {
             outage.duration = Some(Duration::ZERO);
         }
@@ -142,6 +148,11 @@ impl Script {
             self.journal()
                 .fail("a node does not shut down or does not start".to_owned());
         }
+    }
+
+    /// Ends all faults, and waits until they no longer excuse anything.
+    pub(super) async fn repair_all(&self) {
+        self.repair_faults().await;
         let calm = self.journal().disturbances().map(|it| it.until.time).max();
         self.sleep_until(calm.unwrap_or_default()).await;
     }

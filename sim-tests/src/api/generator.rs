@@ -14,6 +14,7 @@ use super::world::{
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
+const STEPS_MAX: usize = 50;
 const FAULTS: [NodeAction; 3] = [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
 
 struct Dice(ChaCha8Rng);
@@ -72,20 +73,20 @@ fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
     // group with a bootstrap peer is never created again.
     let must_exist = guest == Some(Credential::Ticket);
     let is_durable = must_exist || dice.percent(55);
-    let is_uniform = dice.percent(50);
+    let is_uniform = dice.percent(40);
     let varied = [
         NodeSettings::Defaults,
         NodeSettings::ShortTimeouts,
         NodeSettings::ShortTimeouts,
         NodeSettings::SlowElections,
         NodeSettings::FrequentSnapshots,
+        NodeSettings::PrefersClient,
+        NodeSettings::PrefersClient,
     ];
-    let settings = |_| {
-        if is_uniform {
-            NodeSettings::Defaults
-        } else {
-            dice.pick(&varied)
-        }
+    let settings = |node| match dice.pick(&varied) {
+        NodeSettings::PrefersClient if node == 0 => NodeSettings::Defaults,
+        _ if is_uniform => NodeSettings::Defaults,
+        settings => settings,
     };
     let nodes = (0..count).map(settings).collect();
     let members = count - usize::from(guest.is_some());
@@ -140,41 +141,55 @@ fn enabled_actions(setup: &WorldSetup, dice: &mut Dice) -> Vec<StepAction> {
         .map(StepAction::Lease),
     }
     .to_vec();
+    // A race of particular actions is likely only if a seed has few others.
+    if dice.percent(40) {
+        let mut all = actions_of(setup.subject);
+        all.retain(|action| !matches!(action, StepAction::Map(_)) && share_of(*action, setup) > 0);
+        for _ in 0..4 {
+            enabled.extend([dice.pick(&all); 2]);
+        }
+        return enabled;
+    }
     // Most excuses require a fault, so half of the seeds have none.
     let has_faults = dice.percent(50);
     for action in actions_of(setup.subject) {
-        let percent = match action {
-            StepAction::Node(NodeAction::Pause) => ENABLED_PERCENT,
-            StepAction::Node(NodeAction::RollBack) if !setup.is_durable => 0,
-            StepAction::Node(_) if !has_faults => 0,
-            StepAction::Map(MapCall::InsertLarge) if setup.has_small_disks => 100,
-            StepAction::Map(MapCall::InsertLarge) => 5,
-            // The guest could then create the group first.
-            StepAction::Group(GroupCall::Delete | GroupCall::Recreate)
-                if setup.guest == Some(Credential::Ticket) =>
-            {
-                0
-            }
-            // A deletion or a stopped member ends what the other steps have built up.
-            StepAction::Group(GroupCall::Delete | GroupCall::Recreate) => 20,
-            StepAction::Group(GroupCall::WrongKeyType) => 10,
-            _ => ENABLED_PERCENT,
-        };
-        if dice.percent(percent) {
+        let is_fault = matches!(action, StepAction::Node(action) if action != NodeAction::Pause);
+        if dice.percent(share_of(action, setup)) && (has_faults || !is_fault) {
             enabled.push(action);
         }
     }
     enabled
 }
 
+/// Returns the share of the seeds that enable `action`, in percent.
+fn share_of(action: StepAction, setup: &WorldSetup) -> u64 {
+    match action {
+        StepAction::Node(NodeAction::RollBack) if !setup.is_durable => 0,
+        StepAction::Map(MapCall::InsertLarge) if setup.has_small_disks => 100,
+        StepAction::Map(MapCall::InsertLarge) => 5,
+        // The guest could then create the group first.
+        StepAction::Group(GroupCall::Delete | GroupCall::Recreate)
+            if setup.guest == Some(Credential::Ticket) =>
+        {
+            0
+        }
+        // A deletion or a stopped member ends what the other steps have built up.
+        StepAction::Group(GroupCall::Delete | GroupCall::Recreate) => 25,
+        StepAction::Group(GroupCall::WrongKeyType) => 10,
+        _ => ENABLED_PERCENT,
+    }
+}
+
 /// Selects the additional actions of the guest.
 fn guest_actions(dice: &mut Dice) -> Vec<StepAction> {
     let group = [GroupCall::Delete, GroupCall::Client, GroupCall::Leave].map(StepAction::Group);
-    let all = GuestCall::ALL
-        .iter()
-        .copied()
-        .map(StepAction::Guest)
-        .chain(group);
+    let special = [
+        GuestCall::Operate,
+        GuestCall::Operate,
+        GuestCall::BackUp,
+        GuestCall::OpenMany,
+    ];
+    let all = special.map(StepAction::Guest).into_iter().chain(group);
     all.filter(|_| dice.percent(60)).collect()
 }
 
@@ -183,11 +198,14 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
     let of_guest = guest_actions(dice);
     let cancelled_percent = dice.pick(&[0, 0, 30]);
     let hurried_percent = dice.pick(&[0, 30, 70]);
+    let short_lived_percent = dice.pick(&[0, 0, 40]);
     let mut steps = Vec::new();
-    // Random steps rarely give a group three voters.
-    if dice.percent(40) {
+    // Random steps rarely give a group three voters, and a client needs a member.
+    let is_client = |node: &usize| setup.nodes[*node] == NodeSettings::PrefersClient;
+    if dice.percent(40) || (0..setup.nodes.len()).any(|node| is_client(&node)) {
         let open = StepAction::Group(GroupCall::OnlineWriter);
-        let members = (0..setup.nodes.len()).filter(|node| !setup.is_guest(*node));
+        let members =
+            (0..setup.nodes.len()).filter(|node| !setup.is_guest(*node) && !is_client(node));
         steps.extend(members.map(|node| WorldStep::new(node, open)));
     }
     let mut node = 0;
@@ -207,6 +225,16 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
             cancel_after_ms: is_cancelled.then(|| dice.pick(&[0, 1, 15, 40, 100, 300])),
             next_after_ms: is_hurried.then(|| dice.pick(&[0, 0, 0, 10, 30, 100, 700])),
         });
+        if !is_hurried && dice.percent(short_lived_percent) {
+            steps.push(WorldStep::new(node, StepAction::Group(GroupCall::DropAll)));
+        }
+    }
+    steps.truncate(STEPS_MAX - 1);
+    // The other steps of a guest matter most before this one.
+    if setup.guest.is_some() && dice.percent(40) {
+        let position = steps.len() - dice.below(steps.len() / 2);
+        let admission = StepAction::Guest(GuestCall::ReceiveCredentials);
+        steps.insert(position, WorldStep::new(setup.nodes.len() - 1, admission));
     }
     steps
 }

@@ -6,7 +6,7 @@ use smalti::collections::{CollectionConfig, Map, Stopped};
 use smalti::{Error, GroupKey};
 
 use super::actions::{Argument, GroupCall};
-use super::handles::{AppHandle, NAME, OpenRequest, PREFIX, TypedHandle};
+use super::handles::{AppHandle, HandleNeed, NAME, OpenRequest, PREFIX, TypedHandle};
 use super::journal::{Declaration, DeletionRecord, HandleRole, Method, Stamp};
 use super::map::calls::MapValue;
 use super::process::AppProcess;
@@ -42,6 +42,10 @@ impl AppProcess {
                     .await;
             }
             GroupCall::Host => return self.host(),
+            GroupCall::DropAll => {
+                self.handles.take();
+                return Ok(());
+            }
             GroupCall::DropHandle => {
                 let mut handles = self.handles.borrow_mut();
                 let position = argument.handle() % handles.len().max(1);
@@ -82,9 +86,7 @@ impl AppProcess {
     }
 
     async fn leave(&self, argument: Argument) -> Result<(), Error> {
-        let handle = self
-            .select(argument, |handle| handle.member().is_some())
-            .await?;
+        let handle = self.select(argument, HandleNeed::Member).await?;
         let call = self.begin(Method::Leave, Some(handle.index()));
         let member = handle.member().expect("the handle is a member");
         if matches!(handle.typed, TypedHandle::Leases(_) | TypedHandle::Locks(_)) {
@@ -114,7 +116,7 @@ impl AppProcess {
     }
 
     pub(super) async fn delete(&self, argument: Argument) -> Result<(), Error> {
-        let handle = self.select(argument, AppHandle::is_writer).await?;
+        let handle = self.select(argument, HandleNeed::Writer).await?;
         let member = handle.member().expect("a writer is a member");
         let was_running = member.status().stopped.is_none();
         let call = self.begin(Method::Delete, Some(handle.index()));
@@ -132,7 +134,7 @@ impl AppProcess {
     }
 
     async fn transfer_leadership(&self, argument: Argument) -> Result<(), Error> {
-        let handle = self.select(argument, AppHandle::is_writer).await?;
+        let handle = self.select(argument, HandleNeed::Writer).await?;
         let member = handle.member().expect("a writer is a member");
         let local = self.network.local().id();
         let mut journal = self.journal();
@@ -156,10 +158,12 @@ impl AppProcess {
     async fn inspect(&self) -> Result<(), Error> {
         let call = self.begin(Method::Inspect, None);
         self.network.list_groups().await;
-        match self.first_member() {
-            Some(peer) => call.end(self.network.admin().inspect(peer).await).map(drop),
-            None => call.end(Ok::<_, Error>(())),
+        // Each other node has the address of node 0 if that is its bootstrap peer.
+        if self.node == 0 || self.run.setup.uses_mdns {
+            return call.end(Ok::<_, Error>(()));
         }
+        let peer = self.journal().peer_of(0);
+        call.end(self.network.admin().inspect(peer).await).map(drop)
     }
 
     /// Opens a map that only this node can use, which no other node must be able to prevent.

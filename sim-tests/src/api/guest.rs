@@ -2,14 +2,18 @@
 
 use smalti::admin::Operation;
 use smalti::collections::Map;
-use smalti::{Error, PeerId};
+use smalti::{Error, ErrorKind};
 
 use super::actions::{AdminCommand, Argument, GuestCall};
 use super::engine::LOWERED_GROUPS_MAX;
-use super::handles::{AppHandle, NAME, PREFIX};
+use super::handles::{HandleNeed, NAME, PREFIX};
 use super::journal::{Declaration, Method};
 use super::process::AppProcess;
 use super::world::Credential;
+
+pub(super) const COMMAND_ACCEPTED: &str = "the guest's own member accepted an admin command";
+pub(super) const COMMAND_DENIED: &str = "a member denied an admin command of the guest";
+pub(super) const BACKUP_DENIED: &str = "a member denied a backup to the guest";
 
 impl AppProcess {
     pub(super) async fn call_as_guest(
@@ -43,19 +47,8 @@ impl AppProcess {
         }
     }
 
-    /// Returns the id of node 0, if it is a known peer of this node.
-    pub(super) fn first_member(&self) -> Option<PeerId> {
-        let catalog = self.network.discovery().catalog();
-        let mut peers = catalog.peers();
-        peers
-            .find(|entry| entry.name() == Some("n0"))
-            .map(|entry| *entry.id())
-    }
-
     async fn operate(&self, argument: Argument) -> Result<(), Error> {
-        let Some(member) = self.first_member() else {
-            return Ok(());
-        };
+        let member = self.journal().peer_of(0);
         let command = argument.admin_command();
         let operation = match command {
             AdminCommand::Delete => Operation::Delete,
@@ -70,30 +63,37 @@ impl AppProcess {
             .expect("the members have created the group");
         let mut target = member;
         if argument.targets_own_node() {
-            let handle = self.select(argument, AppHandle::is_writer).await?;
+            let handle = self.select(argument, HandleNeed::Writer).await?;
             group = handle.member().expect("a writer is a member").group_id();
             target = self.network.local().id();
         }
         let credentials = self.config(Declaration::Usual).credentials(NAME, group);
+        let cli = self
+            .run
+            .guest_cli
+            .borrow()
+            .clone()
+            .expect("the guest's second node has started");
         let call = self.begin(Method::Admin(Some(command)), None);
-        call.end(
-            self.network
-                .admin()
-                .operate(target, credentials, operation)
-                .await,
-        )?;
-        if target == member && self.journal().admitted.is_none() {
-            self.fail(format_args!(
+        let result = call.end(cli.admin().operate(target, credentials, operation).await);
+        match &result {
+            Ok(()) if target == member => self.fail(format_args!(
                 "a member accepts the guest's command {command:?}"
-            ));
+            )),
+            Ok(()) => self.journal().coverage.reach(COMMAND_ACCEPTED),
+            Err(error) => self.count_denial(error, COMMAND_DENIED),
         }
-        Ok(())
+        result
+    }
+
+    fn count_denial(&self, error: &Error, point: &'static str) {
+        if error.kind() == ErrorKind::PermissionDenied {
+            self.journal().coverage.reach(point);
+        }
     }
 
     async fn back_up(&self) -> Result<(), Error> {
-        let Some(member) = self.first_member() else {
-            return Ok(());
-        };
+        let member = self.journal().peer_of(0);
         let group = self
             .journal()
             .group
@@ -114,6 +114,8 @@ impl AppProcess {
         if !file.is_empty() && !may_read {
             self.fail("the guest receives a backup");
         }
-        result.map(drop)
+        result
+            .map(drop)
+            .inspect_err(|error| self.count_denial(error, BACKUP_DENIED))
     }
 }

@@ -62,7 +62,7 @@ impl AppHandle {
         }
     }
 
-    pub(super) const fn can_write(&self) -> bool {
+    const fn can_write(&self) -> bool {
         !matches!(self.typed, TypedHandle::MapReader(_))
     }
 
@@ -100,6 +100,15 @@ impl Drop for HandleUsage {
     fn drop(&mut self) {
         self.record(|handle| &mut handle.period.until);
     }
+}
+
+/// The kinds of handles that can make a call.
+#[derive(Clone, Copy)]
+pub(super) enum HandleNeed {
+    Any,
+    WriterOrClient,
+    Member,
+    Writer,
 }
 
 /// The way in which a handle is opened.
@@ -183,7 +192,7 @@ impl AppProcess {
                 ConsensusConfig::default().with_election_timeout(Duration::from_secs(3))
             }
             NodeSettings::FrequentSnapshots => ConsensusConfig::default().with_snapshot_interval(4),
-            NodeSettings::Defaults | NodeSettings::ShortTimeouts => ConsensusConfig::default(),
+            _ => ConsensusConfig::default(),
         };
         if declaration == Declaration::OtherSettings {
             consensus = consensus.with_max_voters(3);
@@ -364,23 +373,36 @@ impl AppProcess {
                 .is_some_and(|member| member.status().stopped.is_none())
     }
 
-    /// Selects a handle that is suitable for a call, or opens a writer if there is none.
+    /// Selects a handle that meets `need`, or opens one if there is none.
     pub(super) async fn select(
         &self,
         argument: Argument,
-        is_suitable: fn(&AppHandle) -> bool,
+        need: HandleNeed,
     ) -> Result<Rc<AppHandle>, Error> {
-        let handles = self.handles.borrow().clone();
-        let mut suitable = handles
-            .into_iter()
-            .filter(|handle| is_suitable(handle))
-            .cycle();
-        let selected = suitable.nth(argument.handle());
-        drop(suitable);
-        match selected {
-            Some(handle) => Ok(handle),
-            None => self.open(OpenRequest::of(HandleRole::Writer)).await,
+        let is_suitable = |handle: &&Rc<AppHandle>| match need {
+            HandleNeed::Any => true,
+            HandleNeed::WriterOrClient => handle.can_write(),
+            HandleNeed::Member => handle.member().is_some(),
+            HandleNeed::Writer => handle.is_writer(),
+        };
+        let selected = self
+            .handles
+            .borrow()
+            .iter()
+            .filter(is_suitable)
+            .cycle()
+            .nth(argument.handle())
+            .cloned();
+        if let Some(handle) = selected {
+            return Ok(handle);
         }
+        let role = match (need, self.run.setup.nodes[self.node]) {
+            (HandleNeed::Any | HandleNeed::WriterOrClient, NodeSettings::PrefersClient) => {
+                HandleRole::Client
+            }
+            _ => HandleRole::Writer,
+        };
+        self.open(OpenRequest::of(role)).await
     }
 
     pub(super) fn forget(&self, handle: &AppHandle) {

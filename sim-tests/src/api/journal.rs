@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use smalti::collections::Version;
 use smalti::groups::Generation;
-use smalti::{ErrorKind, GroupId};
+use smalti::{ErrorKind, GroupId, PeerId};
 use smalti_sim::Coverage;
 
 use super::actions::{AdminCommand, NodeAction};
@@ -100,6 +100,7 @@ pub(super) struct CallIndex(pub(super) usize);
 #[derive(Debug)]
 pub(super) struct ProcessRecord {
     pub(super) node: usize,
+    pub(super) peer: PeerId,
     /// Whether the process uses the configuration of the guest.
     pub(super) is_guest: bool,
     /// The time at which the process began to shut down, or crashed.
@@ -261,6 +262,12 @@ impl Journal {
 
     pub(super) fn process(&self, index: ProcessIndex) -> &ProcessRecord {
         &self.processes[index.0]
+    }
+
+    /// Returns the id of the latest process of `node`.
+    pub(super) fn peer_of(&self, node: usize) -> PeerId {
+        let latest = self.processes.iter().rfind(|process| process.node == node);
+        latest.expect("each node has started").peer
     }
 
     pub(super) fn handle(&self, index: HandleIndex) -> &HandleRecord {

@@ -40,12 +40,14 @@ use smalti_sim::faults::FaultSchedule;
 use self::actions::{GuestCall, StepAction};
 use self::defects::OPEN_DEFECTS;
 use self::engine::CheckedRun;
-use self::world::Subject;
+use self::world::{Subject, World};
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// The variable that names the saved world of an open defect whose seeds fail instead of being
 /// excused, so that they can be replayed and shrunk.
 const DEFECT_VARIABLE: &str = "SMALTI_DEFECT";
+/// The variable with the path of a saved world that every seed runs, instead of generating one.
+const WORLD_VARIABLE: &str = "SMALTI_WORLD";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorldKind {
@@ -120,7 +122,13 @@ impl WorldKind {
             .into_iter()
             .map(StepAction::coverage_point)
             .collect();
-        if self != Self::Guest {
+        if self == Self::Guest {
+            points.extend([
+                guest::COMMAND_ACCEPTED,
+                guest::COMMAND_DENIED,
+                guest::BACKUP_DENIED,
+            ]);
+        } else {
             points.extend([
                 audit::OPERATOR_NEEDED,
                 audit::MINORITY_FAILED,
@@ -184,7 +192,13 @@ impl Scenario for Worlds {
     fn run(&self, seed: u64, options: &Options) -> Outcome {
         let kind = self.kinds[(seed % self.kinds.len() as u64) as usize];
         let nodes = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
-        let mut world = generator::generate(kind, seed, nodes);
+        let mut world = match std::env::var_os(WORLD_VARIABLE) {
+            Some(path) => World {
+                seed,
+                ..World::load(path.as_ref())
+            },
+            None => generator::generate(kind, seed, nodes),
+        };
         let operations = world.restrict(options.operations.as_ref());
         Mutant::enable_on_thread(options.mutant);
         let CheckedRun {

@@ -33,6 +33,8 @@ pub(super) struct WorldRun {
     pub(super) journal: RefCell<Journal>,
     /// The running process of each node.
     pub(super) inboxes: RefCell<BTreeMap<usize, Inbox>>,
+    /// A second node of the guest, which sends its admin commands as the CLI would.
+    pub(super) guest_cli: RefCell<Option<Network>>,
 }
 
 pub(super) struct Inbox {
@@ -82,6 +84,7 @@ impl AppProcess {
         let index = ProcessIndex(journal.processes.len());
         journal.processes.push(ProcessRecord {
             node,
+            peer: network.local().id(),
             is_guest,
             stopped: Stamp::NEVER,
             hosts_since: Stamp::NEVER,

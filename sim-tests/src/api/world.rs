@@ -1,8 +1,9 @@
 //! A world, which is a generated application as plain data.
 
 use std::collections::BTreeSet;
-use std::fmt;
+use std::path::Path;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
 use smalti_sim::{NodeIndex, OperationId};
@@ -69,6 +70,8 @@ pub(super) enum NodeSettings {
     SlowElections,
     /// A snapshot after every four entries.
     FrequentSnapshots,
+    /// A call that lacks a handle opens a client instead of a writer, if a client can make it.
+    PrefersClient,
 }
 
 /// The credentials that the group requires.
@@ -193,6 +196,17 @@ impl PartFilter<'_> {
 }
 
 impl World {
+    /// Reads a saved world.
+    ///
+    /// # Panics
+    /// Panics if the file cannot be read or is not a world.
+    pub(super) fn load(path: &Path) -> Self {
+        let name = path.display();
+        let text = fs::read_to_string(path)
+            .unwrap_or_else(|error| panic!("failed to read {name}: {error}"));
+        serde_json::from_str(&text).unwrap_or_else(|error| panic!("{name} is not a world: {error}"))
+    }
+
     /// Removes the steps, cancellations, delays, nodes and dimensions that are not `enabled`, and
     /// returns the ids of the remaining parts.
     pub(super) fn restrict(&mut self, enabled: Option<&BTreeSet<OperationId>>) -> Vec<OperationId> {

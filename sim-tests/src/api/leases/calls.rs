@@ -10,7 +10,7 @@ use tokio::task::spawn_local;
 
 use super::model::{HoldRecord, RequestRecord};
 use crate::api::actions::{Argument, LeaseCall};
-use crate::api::handles::{AppHandle, HandleUsage, TypedHandle};
+use crate::api::handles::{AppHandle, HandleNeed, HandleUsage, TypedHandle};
 use crate::api::journal::{Method, Stamp};
 use crate::api::process::{AppProcess, WorldRun};
 
@@ -76,7 +76,7 @@ impl Drop for Hold {
 
 impl HeldLease {
     /// Records and returns whether the lease is still held.
-    fn poll(&self) -> bool {
+    pub(in crate::api) fn poll(&self) -> bool {
         let is_held = self.lease.is_held();
         let mut journal = self.hold.run.journal.borrow_mut();
         let now = journal.stamp();
@@ -148,7 +148,7 @@ impl AppProcess {
                 };
             }
         };
-        let handle = self.select(argument, |_| true).await?;
+        let handle = self.select(argument, HandleNeed::Any).await?;
         let lease = self.acquire(&handle, method, argument.key()).await?;
         drop(handle);
         match lease {

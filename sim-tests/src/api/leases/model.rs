@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::calls::POLL_INTERVAL;
-use crate::api::excuses::{FAILOVER, Finding};
+use crate::api::excuses::Finding;
 use crate::api::journal::{
     CallIndex, CallRecord, CallResult, HandleRecord, HandleRole, Journal, Method, Period, Stamp,
 };
@@ -107,17 +107,24 @@ impl Journal {
                 .period
                 .from
                 .until(hold.granted);
-            let violation = if first.overlaps(second) {
-                "one key has two holders that both consider their lease held"
+            let (violation, permitted) = if first.overlaps(second) {
+                // After a recovery, each key stays unavailable until the old lease has expired.
+                (
+                    "one key has two holders that both consider their lease held",
+                    self.excuse_split_brain(period),
+                )
             } else if earlier.token >= hold.token {
-                "the fencing token of a later holder of one key is not higher"
+                (
+                    "the fencing token of a later holder of one key is not higher",
+                    self.excuse_loss(period),
+                )
             } else {
                 continue;
             };
             // A deletion ends all leases, which a client learns only a little later.
             if self.first_deletion(period).is_none() {
                 let violation = format!("{violation}: {}; {}", describe(earlier), describe(hold));
-                excuse = Some(self.excuse_loss(period).ok_or(violation)?);
+                excuse = Some(permitted.ok_or(violation)?);
             }
         }
         let period = call.period.from.until(hold.ended);
@@ -169,9 +176,7 @@ impl Journal {
         if self.has_abandoned_session(since) {
             return Ok(None);
         }
-        let excuse = self
-            .excuse_outage(period)
-            .or(self.is_disturbed(since).then_some(FAILOVER));
+        let excuse = self.excuse_outage(since);
         excuse
             .map(Some)
             .ok_or_else(|| format!("{violation} {period}: {}", self.describe(call)))
@@ -180,11 +185,17 @@ impl Journal {
     /// Returns whether a client may have been unable to release a key in `period`, because the
     /// group had no writer, or whether a recovery has made all keys wait for their TTL.
     fn has_abandoned_session(&self, period: Period) -> bool {
-        // `Groups::leave` does not release the leases of the node.
-        if self
-            .effective_calls(Method::Leave, period)
-            .any(|call| call.handle.is_none())
-        {
+        // `Groups::leave` releases no lease, and `Leases::leave` none of a handle that is opened later.
+        let abandons = |leave: &CallRecord| {
+            let is_later = |it: &HandleRecord| {
+                it.process == leave.process
+                    && self
+                        .effective_period(leave)
+                        .contains(it.opened.until(it.opened))
+            };
+            leave.handle.is_none() || self.handles.iter().any(is_later)
+        };
+        if self.effective_calls(Method::Leave, period).any(abandons) {
             return true;
         }
         let first = self.leases.requests.iter().map(|it| self.call(it.call));

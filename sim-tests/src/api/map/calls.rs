@@ -14,7 +14,7 @@ use smalti_sim::timeout;
 
 use super::model::{KEYS, KeyOperation, MapContents, MapState, PAIR};
 use crate::api::actions::{Argument, MapCall};
-use crate::api::handles::{AppHandle, TypedHandle};
+use crate::api::handles::{AppHandle, HandleNeed, TypedHandle};
 use crate::api::journal::Method;
 use crate::api::process::AppProcess;
 
@@ -79,12 +79,12 @@ impl AppProcess {
         call: MapCall,
         argument: Argument,
     ) -> Result<(), Error> {
-        let is_suitable: fn(&AppHandle) -> bool = match call {
-            MapCall::Read | MapCall::Query | MapCall::Watch => |_| true,
-            MapCall::LocalRead => |handle| handle.member().is_some(),
-            _ => AppHandle::can_write,
+        let need = match call {
+            MapCall::Read | MapCall::Query | MapCall::Watch => HandleNeed::Any,
+            MapCall::LocalRead => HandleNeed::Member,
+            _ => HandleNeed::WriterOrClient,
         };
-        let handle = self.select(argument, is_suitable).await?;
+        let handle = self.select(argument, need).await?;
         self.call_map_with(&handle, call, argument).await
     }
 
