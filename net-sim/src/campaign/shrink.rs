@@ -45,11 +45,12 @@ pub(super) fn shrink(
             shrunk.operations_before,
             shrunk.runs,
         )?;
-        for line in run_seed(scenario, seed, &replay.options).generated {
+        let outcome = run_seed(scenario, seed, &replay.options);
+        for line in &outcome.generated {
             writeln!(out, "{line}")?;
         }
-        // A scenario whose faults are operations has no schedule.
-        if shrunk.faults != FaultSchedule::default() {
+        // A scenario whose faults are operations reports an empty schedule.
+        if outcome.schedule != Some(FaultSchedule::default()) {
             write!(out, "{}", shrunk.faults)?;
         }
         writeln!(out, "failed: {}", shrunk.cause)?;

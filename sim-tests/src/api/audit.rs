@@ -269,11 +269,14 @@ impl AppProcess {
     async fn running_writer(&self) -> Result<Rc<AppHandle>, Error> {
         self.check_stopped_handles();
         let is_usable = |handle: &Rc<AppHandle>| {
-            let is_joiner = self.journal().handle(handle.index()).role == HandleRole::Joiner;
-            !is_joiner
-                && handle
-                    .member()
-                    .is_some_and(|member| member.status().stopped.is_none())
+            let journal = self.journal();
+            let record = journal.handle(handle.index());
+            // A set of leases stops working at any attempt to leave.
+            let has_left = journal.first_departure(self.index, record.period).is_some();
+            let is_running = handle
+                .member()
+                .is_some_and(|member| member.status().stopped.is_none());
+            is_running && !has_left && record.role != HandleRole::Joiner
         };
         let handle = self
             .handles

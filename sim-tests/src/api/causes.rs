@@ -215,16 +215,20 @@ impl Journal {
             }
         };
         let needs_writer = handle.is_some_and(|handle| handle.role != HandleRole::Writer);
+        // A client may not have learned yet that the previous generation has ended.
+        let is_client = handle.is_some_and(|handle| handle.role == HandleRole::Client);
+        let lag = if is_client {
+            self.propagation()
+        } else {
+            Duration::ZERO
+        };
+        let lacks_writer =
+            needs_writer && !self.has_writer(period.from.minus(lag).until(period.until));
         // A strong read does not wait for the creation of the group, or for catching up.
         let is_early = matches!(call.method, Method::Read | Method::Watch)
             && handle.is_some_and(|it| it.role != HandleRole::Client && it.online > period.from);
         let races = call.method == Method::Transfer && self.changes_members(period);
-        if has_ended
-            || is_early
-            || races
-            || (needs_writer && !self.has_writer(period))
-            || handle.is_some_and(is_mistyped)
-        {
+        if has_ended || is_early || races || lacks_writer || handle.is_some_and(is_mistyped) {
             return Ok(None);
         }
         self.excuse_outage(period).map(Some).ok_or(())

@@ -94,6 +94,24 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
         world: "leave-during-handover",
         explains: |journal, violation| has_stalled_handover(journal) && is_outage(violation),
     },
+    OpenDefect {
+        excuse: excuse(
+            "A host can wait forever for a group that was deleted",
+            5_000,
+        ),
+        world: "host-joins-deleted-group",
+        explains: |journal, violation| {
+            let is_hosted = journal
+                .processes
+                .iter()
+                .any(|it| it.hosts_since < Stamp::NEVER);
+            let has_crashed = journal
+                .faults
+                .iter()
+                .any(|it| it.action == NodeAction::Crash);
+            is_hosted && has_crashed && violation.ends_with("end the tasks of the group")
+        },
+    },
 ];
 
 fn has_missed_nine_deletions(journal: &Journal) -> bool {

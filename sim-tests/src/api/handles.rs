@@ -276,6 +276,9 @@ impl AppProcess {
         }
         let handle = Rc::new(handle);
         self.check_neighbours(&handle);
+        if request.method == Method::OpenOnline {
+            self.check_caught_up(&handle);
+        }
         self.handles.borrow_mut().push_front(handle.clone());
         Ok(handle)
     }

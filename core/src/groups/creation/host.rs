@@ -11,6 +11,7 @@ use smalti_consensus::creation::{
     Bootstrap, GroupInput, GroupOutput, GroupSettings, Input, Output,
 };
 use smalti_discovery::BootstrapPeer;
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -129,9 +130,11 @@ impl CreationHost {
     fn send(&mut self, peer: PeerId, role: LinkRole, message: RegistrationMessage) {
         let key = (peer, role);
         let link = self.links.get(&key);
-        if link.is_some_and(|link| link.queue.try_send(message).is_err()) {
-            // The queue is full or closed, so the message is lost. Close the link, so that the peer
-            // does not receive later messages without it.
+        // A closed queue needs no action. The link reports its end after the messages that it has
+        // received, and removing it now would discard those, such as the peer's leave message.
+        if let Some(Err(TrySendError::Full(_))) = link.map(|link| link.queue.try_send(message)) {
+            // The message is lost. Close the link, so that the peer does not receive later messages
+            // without it.
             self.links.remove(&key);
             self.creation.input(closed(peer, role));
         }

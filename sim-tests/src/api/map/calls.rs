@@ -290,6 +290,23 @@ impl AppProcess {
             .set(handle.last_version.get().filter(is_later).or(Some(version)));
     }
 
+    /// Checks that a member that has just been opened online has all earlier acknowledged writes.
+    pub(in crate::api) fn check_caught_up(&self, handle: &AppHandle) {
+        let Some(version) = handle.replica().and_then(MapReader::version) else {
+            return;
+        };
+        let mut journal = self.journal();
+        let began = journal.handle(handle.index()).period.from;
+        let earlier = journal
+            .calls
+            .iter()
+            .filter(|call| call.period.until < began && call.method != Method::Read);
+        let mut earlier = earlier.filter_map(|call| call.version);
+        if earlier.any(|it| it.generation == version.generation && it.index > version.index) {
+            journal.fail(format!("a member is online although it lacks a write that was acknowledged earlier (on n{})", self.node));
+        }
+    }
+
     fn read_locally(&self, handle: &AppHandle) {
         let Some(map) = handle
             .replica()
