@@ -85,6 +85,24 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SealNotRevalidated
         | Mutant::PromiseDigestNotChecked
         | Mutant::VoteForRolledBack
+        | Mutant::PreVoteCountedAsVote
+        | Mutant::SecondVoteGranted
+        | Mutant::VoteDespiteLeader
+        | Mutant::VoteRequestNotPersisted
+        | Mutant::StaleTransferAccepted
+        | Mutant::TransferBeforeCaughtUp
+        | Mutant::StaleAppendAccepted
+        | Mutant::StaleAckCounted
+        | Mutant::UnsyncedEntriesCounted
+        | Mutant::UncommittedIndexAnnounced
+        | Mutant::MatchingEntriesTruncated
+        | Mutant::SnapshotDropsMatchingLog
+        | Mutant::JointConfigurationSkipped
+        | Mutant::LearnerConfirmsRead
+        | Mutant::ReadIndexBelowCommit
+        | Mutant::StaleHeartbeatAnswered
+        | Mutant::RolledBackVoteCounted
+        | Mutant::RolledBackAckCounted
         | Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded

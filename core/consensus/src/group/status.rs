@@ -161,6 +161,13 @@ impl GroupMachine {
         self.stage.log().entry(index)
     }
 
+    /// Returns the term of the log entry at `index`, which may be the last compacted entry.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.stage.log().term_at(index)
+    }
+
     /// Returns the application's state at the [applied index](Status::applied), unless a
     /// [job](crate::Computation::state) holds it.
     #[must_use]

@@ -44,7 +44,12 @@ impl Raft {
         let RoleState::Leader(leading) = &self.state else {
             return Index::ZERO;
         };
-        let own = ctx.disk.durable_last();
+        let own = if mutant!(self.config, UnsyncedEntriesCounted) {
+            self.last().index
+        } else {
+            ctx.disk.durable_last()
+        };
+        let counts_suspects = mutant!(self.config, RolledBackAckCounted);
         let configuration =
             &self.quorum_configuration(mutant!(self.config, JointCommitByNewVoters));
         if mutant!(self.config, LearnerCounted) {
@@ -55,7 +60,8 @@ impl Raft {
                 return own.0;
             }
             let progress = leading.progress.get(voter);
-            progress.map_or(0, |it| if it.is_suspect { 0 } else { it.matched.0 })
+            let trusted = progress.filter(|it| !it.is_suspect || counts_suspects);
+            trusted.map_or(0, |it| it.matched.0)
         }))
     }
 

@@ -167,6 +167,8 @@ impl Raft {
             }
             if pre {
                 ctx.send(voter.peer, Message::PreVote(request));
+            } else if mutant!(self.config, VoteRequestNotPersisted) {
+                ctx.send(voter.peer, Message::RequestVote(request));
             } else {
                 // The term must be durable first. After a crash, this member could otherwise
                 // campaign in the same term with a shorter log, and count the votes that were
@@ -270,7 +272,10 @@ impl Raft {
         }
         // A member with a live leader neither votes nor adopts the candidate's term (Ongaro 2014,
         // section 4.2.3), except during a leadership transfer.
-        if !request.transfer && self.has_live_leader(now) {
+        if !request.transfer
+            && self.has_live_leader(now)
+            && !mutant!(self.config, VoteDespiteLeader)
+        {
             return false;
         }
         // Only the logs are compared. A member that lags behind the candidate must vote for it too.
@@ -292,7 +297,9 @@ impl Raft {
             }
             self.become_follower(ctx, now, request.term, None);
         }
-        let is_free = self.vote.is_none_or(|vote| vote == candidate);
+        // Safety: two candidates could otherwise each win the same term.
+        let is_free = self.vote.is_none_or(|vote| vote == candidate)
+            || mutant!(self.config, SecondVoteGranted);
         is_free && is_up_to_date && !matches!(self.state, RoleState::Leader(_))
     }
 
@@ -303,12 +310,15 @@ impl Raft {
             return;
         }
         // A rolled-back voter may have forgotten a vote for another candidate in this term.
-        if self.is_rolled_back(&voter) {
+        if self.is_rolled_back(&voter) && !mutant!(self.config, RolledBackVoteCounted) {
             return;
         }
         let any_term = mutant!(self.config, StaleVotesCounted);
+        // A pre-vote promises nothing, so its sender may still vote for another candidate.
+        let is_candidate = matches!(self.state, RoleState::Candidate(_));
+        let pre = vote.pre && !(is_candidate && mutant!(self.config, PreVoteCountedAsVote));
         let ((RoleState::PreCandidate(ballot), true) | (RoleState::Candidate(ballot), false)) =
-            (&mut self.state, vote.pre)
+            (&mut self.state, pre)
         else {
             return;
         };
@@ -384,7 +394,9 @@ impl Raft {
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since.
-        if term == self.term && is_from_leader && self.is_voter() && !ctx.profile.is_observer() {
+        let is_current =
+            (term == self.term && is_from_leader) || mutant!(self.config, StaleTransferAccepted);
+        if is_current && self.is_voter() && !ctx.profile.is_observer() {
             self.start_election(ctx, now, true);
         }
     }

@@ -210,7 +210,13 @@ impl Raft {
             if !is_confirmed {
                 return false;
             }
-            current.joint(&target, |voter| self.counts_as_failure(ctx, now, voter))
+            let joint = current.joint(&target, |voter| self.counts_as_failure(ctx, now, voter));
+            // Safety: a majority of the old voters and one of the new voters may be disjoint.
+            if mutant!(self.config, JointConfigurationSkipped) {
+                joint.completed()
+            } else {
+                joint
+            }
         };
         self.append_own(ctx, Payload::Configuration(next));
         false

@@ -15,7 +15,12 @@ impl Raft {
     /// Handles a read index request. The response covers all writes that were acknowledged before
     /// the request.
     pub(crate) fn read_index(&mut self, ctx: &mut Context, reader: ReadIndexOrigin) {
-        let commit = self.commit;
+        // Safety: any committed entry may have been acknowledged before the request.
+        let commit = if mutant!(self.config, ReadIndexBelowCommit) {
+            self.commit.previous()
+        } else {
+            self.commit
+        };
         // Safety: until a new leader has committed an entry, its commit index may lack writes that
         // its predecessor has acknowledged.
         let is_ready =
@@ -91,6 +96,14 @@ impl Raft {
                 }
             })
         });
+        // Safety: the voters can elect another leader without any learner.
+        if mutant!(self.config, LearnerConfirmsRead) {
+            let learners = leading
+                .progress
+                .iter()
+                .filter(|(it, _)| !configuration.is_voter(it));
+            confirmed = learners.map(|(_, it)| it.round).fold(confirmed, u64::max);
+        }
         if unconfirmed && confirmed > 0 {
             confirmed += 1;
         }

@@ -63,6 +63,12 @@ impl Raft {
             };
             Output::Send(to.peer, envelope)
         };
+        // Safety: followers apply the entries up to the announced index.
+        let announced = if mutant!(self.config, UncommittedIndexAnnounced) {
+            last.index
+        } else {
+            commit
+        };
         let append =
             |to: &Member, previous, entries: Vec<Entry>, pace: ProgressState, can_wait: bool| {
                 // An append that only announces the commit index needs no reply, because the
@@ -74,7 +80,7 @@ impl Raft {
                     term,
                     previous,
                     entries,
-                    commit,
+                    commit: announced,
                     first_retained,
                     round: if is_commit_alone {
                         Append::NO_ROUND
@@ -221,7 +227,8 @@ impl Raft {
             self.become_follower(ctx, now, reply.term, None);
             return;
         }
-        if reply.term < self.term {
+        // Safety: the reply refers to the log and the rounds of an earlier term.
+        if reply.term < self.term && !mutant!(self.config, StaleAckCounted) {
             return;
         }
         let last = self.log.last().index;
@@ -282,7 +289,9 @@ impl Raft {
         round: u64,
         commit: Position,
     ) {
-        if term < self.term || !self.follow(ctx, now, from, term, round) {
+        // Safety: a reply would confirm the reads of a deposed leader.
+        let is_stale = term < self.term && !mutant!(self.config, StaleHeartbeatAnswered);
+        if is_stale || !self.follow(ctx, now, from, term, round) {
             return;
         }
         // Safety: a member whose store was rolled back may have another entry at an index that it
@@ -350,7 +359,8 @@ impl Raft {
         from: Member,
         append: Append,
     ) -> bool {
-        if append.term < self.term {
+        // Safety: a deposed leader could overwrite entries that its successor has committed.
+        if append.term < self.term && !mutant!(self.config, StaleAppendAccepted) {
             let stale = AppendReply {
                 lacks_events: ctx.profile.lacks_events,
                 is_fast: ctx.slowness.is_fast(&self.config, now),
@@ -524,7 +534,11 @@ impl Raft {
     /// `false` without changing the log if a committed entry would be truncated.
     pub(crate) fn append_entries(&mut self, ctx: &mut Context, entries: Vec<Entry>) -> bool {
         for entry in entries {
-            if self.log.has(entry.position()) {
+            // Safety: a delayed append must not remove the later entries, which this member may
+            // have acknowledged.
+            let is_replaced =
+                entry.index > self.commit && mutant!(self.config, MatchingEntriesTruncated);
+            if self.log.has(entry.position()) && !is_replaced {
                 continue;
             }
             if entry.index <= self.last().index {

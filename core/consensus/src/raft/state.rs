@@ -291,7 +291,7 @@ impl Raft {
         }
         // If the log contains the snapshot's last entry, the later entries are valid and may
         // already have been acknowledged.
-        let keeps_log = self.log.has(position);
+        let keeps_log = self.log.has(position) && !mutant!(self.config, SnapshotDropsMatchingLog);
         if keeps_log {
             self.log.compact_through(position.index);
         } else {

@@ -212,10 +212,10 @@ impl Raft {
             return;
         }
         let target = transfer.target;
-        let has_all = leading
-            .progress
-            .get(&target)
-            .is_some_and(|it| it.matched == last);
+        // A target with a shorter log could depose this leader, and then lose the election.
+        let progress = leading.progress.get(&target);
+        let has_all = progress.is_some_and(|it| it.matched == last)
+            || mutant!(self.config, TransferBeforeCaughtUp);
         if has_all && !transfer.is_timeout_now_sent {
             transfer.is_timeout_now_sent = true;
             ctx.send_to(target, Message::TimeoutNow { term });
