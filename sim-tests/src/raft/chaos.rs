@@ -10,7 +10,7 @@ use smalti_sim::time::SimTime;
 use super::cluster::{RaftCluster, RaftEvent, RaftSetup, RaftSim};
 use super::plan::{MEMBERS_MAX, RaftPlan};
 use super::settle::{heal, wait_until_settled};
-use super::{history, peers, rare, sparse};
+use super::{excuses, history, peers, rare, sparse};
 use crate::sans_io::EventLoop;
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
@@ -47,7 +47,7 @@ impl Scenario for RaftChaos {
     }
 
     fn excuses(&self) -> &'static [Excuse] {
-        rare::EXCUSES
+        excuses::ALL
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {

@@ -7,8 +7,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_consensus::testing::{Command, CommandId, Harness, Operation, value_of};
 use smalti_consensus::{
-    CallId, CommandsBuilder, Generation, Index, Input, LeadershipPreference, Outcome, ReadError,
-    ReadId,
+    CallId, CommandsBuilder, Generation, Index, Input, LeadershipPreference, Outcome, ReadId,
 };
 use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
@@ -16,7 +15,7 @@ use smalti_sim::{NodeIndex, OperationId};
 
 use super::cluster::{RaftContext, RaftEvent};
 use super::peers::peer;
-use super::rare;
+use super::{excuses, rare};
 use crate::Coverage;
 
 /// The rate and the mix of client operations.
@@ -366,6 +365,7 @@ impl RaftClients {
         let client = &mut self.clients[node.0 as usize];
         client.pending.retain(|pending| *pending != id);
         let call = &mut self.calls[id.0 as usize];
+        coverage.reach(excuses::WRITES);
         call.end = match outcome {
             Outcome::Applied(version, outputs) => {
                 let output = outputs.get(0).unwrap_or_default();
@@ -391,14 +391,17 @@ impl RaftClients {
                 coverage.reach(rare::CANCELLED);
                 CallOutcome::NotApplied
             }
-            Outcome::Rejected(_) => CallOutcome::NotApplied,
+            Outcome::Rejected(_) => {
+                coverage.reach(excuses::WRITE_REJECTED);
+                CallOutcome::NotApplied
+            }
             Outcome::Discarded { .. } => {
                 coverage.reach(rare::CALL_DISCARDED);
                 CallOutcome::Unknown
             }
             Outcome::Unknown => {
                 if !stopped {
-                    coverage.reach(rare::SESSION_LOST);
+                    coverage.reach(excuses::WRITE_UNKNOWN);
                 }
                 CallOutcome::Unknown
             }
@@ -419,22 +422,17 @@ impl RaftClients {
         if read.was_leader && !leads {
             coverage.reach(rare::READ_AFTER_LEADING);
         }
+        coverage.reach(excuses::READS);
         read.result = Some(result(read.key));
         client.pending_reads -= 1;
     }
 
     /// Records a failed read.
-    pub(super) fn read_failed(
-        &mut self,
-        node: NodeIndex,
-        error: ReadError,
-        coverage: &mut Coverage,
-    ) {
+    pub(super) fn read_failed(&mut self, node: NodeIndex, coverage: &mut Coverage) {
         let client = &mut self.clients[node.0 as usize];
         client.pending_reads -= 1;
-        if error == ReadError::TimedOut {
-            coverage.reach(rare::READ_FAILED);
-        }
+        coverage.reach(excuses::READS);
+        coverage.reach(excuses::READ_FAILED);
     }
 
     /// Returns whether `node` has a pending call or read.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::id::GroupId;
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_consensus::group::DepartedReply;
@@ -34,7 +34,7 @@ use super::network::{BondHandshake, BondRules, BondedNetwork, InFlightMessage};
 use super::recoveries::{self, RecoveryPromises, Successors};
 use super::rollbacks::RollbackState;
 use super::watch::Watch;
-use super::{peers, rare, settings};
+use super::{excuses, peers, rare, settings};
 use crate::Coverage;
 use crate::sans_io::{Context, Environment, EventLoop};
 
@@ -119,8 +119,6 @@ pub(super) struct RaftCluster {
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
     pub(super) moments: Moments,
-    /// The incarnations of all nodes, in the order of their first hellos.
-    pub(super) incarnations: Vec<Incarnation>,
     /// The time since which each node has been allowed to create the group.
     candidates: BTreeMap<NodeIndex, SimTime>,
     /// The nodes that have received SIGTERM since their last start.
@@ -164,7 +162,6 @@ impl RaftCluster {
             successors: Successors::default(),
             coverage: Coverage::default(),
             moments: Moments::default(),
-            incarnations: Vec::new(),
             candidates: BTreeMap::new(),
             stopping: BTreeSet::new(),
             is_healed: false,
@@ -192,9 +189,14 @@ impl RaftCluster {
         self.harness.node(&peers::peer(node))
     }
 
-    /// Returns whether a node was asked to leave.
+    /// Returns whether any run of a node was asked to leave.
     pub(super) fn is_leaving(&self, node: NodeIndex) -> bool {
         self.harness.ledger.is_leaving(&peers::peer(node))
+    }
+
+    /// Returns whether the current run of a node was asked to leave.
+    pub(super) fn is_departing(&self, node: NodeIndex) -> bool {
+        self.watches[node.0 as usize].is_departing
     }
 
     /// Returns the running nodes whose state machines have not stopped.
@@ -214,6 +216,7 @@ impl RaftCluster {
                 let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
                 if !is_seen && !available.contains(&version.generation) {
+                    self.coverage.reach(excuses::WRITE_UNOBSERVED);
                     continue;
                 }
             }
@@ -223,15 +226,17 @@ impl RaftCluster {
         }
         let mut generations = self.harness.ledger.generations();
         let all_available = generations.all(|agreed| available.contains(&agreed.generation));
-        let is_done =
-            |call: &&WriteCall| all_available && matches!(call.end, CallOutcome::OutputLost(_));
+        let is_done = |call: &&WriteCall| matches!(call.end, CallOutcome::OutputLost(_));
         for call in self.clients.calls.iter().filter(is_done) {
             let command = call.command.encode();
             let mut generations = self.harness.ledger.generations();
-            assert!(
-                generations.any(|agreed| agreed.effects().contains_key(&command)),
-                "{call:?} was acknowledged, but no member has applied it"
-            );
+            if !generations.any(|agreed| agreed.effects().contains_key(&command)) {
+                assert!(
+                    !all_available,
+                    "{call:?} was acknowledged, but no member has applied it"
+                );
+                self.coverage.reach(excuses::WRITE_UNOBSERVED);
+            }
         }
         self.harness.ledger.close();
         for agreed in self.harness.ledger.generations() {
@@ -244,6 +249,8 @@ impl RaftCluster {
                 self.coverage.reach_times(rare, times);
             }
         }
+        self.coverage
+            .reach_times(rare::OVERTAKEN, self.network.overtakes());
         if self.harness.ledger.generations().count() > 1 {
             self.coverage.reach(rare::CREATED_AGAIN);
         }
@@ -411,17 +418,9 @@ impl RaftCluster {
             peer: peers::peer(node),
             incarnation: envelope.from,
         };
-        if let Some(incarnation) = envelope.to {
-            let peer = peers::peer(to);
-            let evidence = &mut self.watches[node.0 as usize].evidence;
-            evidence.record_sent(
-                envelope.from,
-                Member { peer, incarnation },
-                &envelope.message,
-            );
-        }
+        let ledger = &self.harness.ledger;
         self.promises
-            .inspect_message(voter, envelope, &self.harness.ledger);
+            .inspect_message(voter, envelope, ledger, &mut self.coverage);
         match &envelope.message {
             Message::Vote(Vote {
                 term,
@@ -446,18 +445,11 @@ impl RaftCluster {
                 is_granted: false,
                 ..
             }) => self.coverage.reach(rare::PRE_VOTE_REFUSED),
-            Message::Hello(_) if !self.incarnations.contains(&envelope.from) => {
-                self.incarnations.push(envelope.from);
-            }
             Message::TimeoutNow { term } => {
                 self.watches[to.0 as usize].transfer_term = Some(*term);
             }
-            Message::Fetched { entries, .. } if !entries.is_empty() => {
-                let last = entries.last().map(|entry| entry.index);
-                self.watches[node.0 as usize].served = envelope.generation.zip(last);
-                if !self.node(node).seen.leads() {
-                    self.coverage.reach(rare::SERVED_BY_FOLLOWER);
-                }
+            Message::Fetched { .. } if !self.node(node).seen.leads() => {
+                self.coverage.reach(rare::SERVED_BY_FOLLOWER);
             }
             Message::FetchChunk { .. } => {
                 self.watches[node.0 as usize].fetches_from = Some(to);
@@ -598,14 +590,7 @@ impl Environment<MemberDriver> for RaftCluster {
                     }
                 }
             }
-            Output::ReadReady(read, _) => {
-                if let Some(me) = self.node(node).seen.me {
-                    self.watches[number].evidence.record_local_read(me, read);
-                }
-            }
-            Output::ReadFailed(_, error) => {
-                self.clients.read_failed(node, error, &mut self.coverage);
-            }
+            Output::ReadFailed(..) => self.clients.read_failed(node, &mut self.coverage),
             Output::Stopped(StopReason::Left) => {
                 self.devices[number].cancel_sync();
                 // As in production, a peer needs a new bond to reach the departed member. With the
@@ -647,6 +632,7 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             RaftEvent::Leave(node) => {
                 if ctx.is_up(node) {
+                    self.watches[node.0 as usize].is_departing = true;
                     submit(node, Input::Leave, &mut self.harness, ctx);
                 }
             }

@@ -1,88 +1,34 @@
-//! The driver of a member's state machine. The driver records the inputs that it has delivered
-//! since it last polled for outputs.
+//! The driver of a member's state machine, which batches inputs and checks each decision.
 
 use std::ops::Deref;
 use std::time::Duration;
 
 use smalti_base::Machine;
-use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::time::Instant;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{
-    AppendOutcome, Envelope, Generation, Index, Input, Member, Message, Output, ReadId, Run, Term,
-    Vote,
-};
+use smalti_consensus::{Input, Output};
+
+use super::rules::RuleChecker;
 
 /// A state machine and its driver.
 pub(super) struct MemberDriver {
     raft: GroupMachine,
+    /// Observes the member after each input, so that a batch cannot hide a broken rule.
+    pub(super) rules: RuleChecker,
     /// The time for which inputs are batched before outputs are polled. With zero, outputs are
     /// polled after each input.
     batch_window: Duration,
     /// The end of the current batch.
     until: Option<Instant>,
-    inputs: Vec<InputSummary>,
-    /// Whether the state machine has handled a timeout since outputs were last polled.
-    had_timeout: bool,
-    is_drained: bool,
-}
-
-/// The part of an input that the checks need in order to verify a member's decisions.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum InputSummary {
-    /// A bond was established or has ended.
-    Bond(PeerId),
-    Message(ReceivedMessage),
-    Read(ReadId),
-    Other,
-}
-
-/// A summary of a received message and its envelope.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReceivedMessage {
-    pub(super) from: Member,
-    pub(super) run: Run,
-    pub(super) to: Option<Incarnation>,
-    pub(super) generation: Option<Generation>,
-    pub(super) summary: MessageSummary,
-}
-
-/// The relevant contents of a message.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum MessageSummary {
-    Hello,
-    /// A message that is processed in any generation.
-    Generations,
-    /// A message of a snapshot transfer.
-    Snapshot,
-    /// A vote was granted.
-    Vote {
-        term: Term,
-        pre: bool,
-    },
-    /// An append. `end` is the index of its last entry, or its previous index if it has no entries.
-    Append {
-        term: Term,
-        end: Index,
-    },
-    AppendReply {
-        term: Term,
-        round: u64,
-        matched: Option<Index>,
-    },
-    ReadIndex(u64),
-    Other,
 }
 
 impl MemberDriver {
-    pub(super) const fn new(raft: GroupMachine, batch_window: Duration) -> Self {
+    pub(super) fn new(raft: GroupMachine, batch_window: Duration) -> Self {
         Self {
+            rules: RuleChecker::new(&raft),
             raft,
             batch_window,
             until: None,
-            inputs: Vec::new(),
-            had_timeout: false,
-            is_drained: true,
         }
     }
 
@@ -90,26 +36,6 @@ impl MemberDriver {
     /// outputs.
     pub(super) const fn is_batching(&self) -> bool {
         self.until.is_some()
-    }
-
-    /// Returns the inputs that preceded the last polled outputs, in order.
-    pub(super) fn inputs(&self) -> &[InputSummary] {
-        &self.inputs
-    }
-
-    /// Returns the input of the step, if the step had exactly one input and no timeout.
-    pub(super) fn sole_input(&self) -> Option<&InputSummary> {
-        match &self.inputs[..] {
-            [inputs] if !self.had_timeout => Some(inputs),
-            _ => None,
-        }
-    }
-
-    fn begin(&mut self) {
-        if std::mem::take(&mut self.is_drained) {
-            self.inputs.clear();
-            self.had_timeout = false;
-        }
     }
 }
 
@@ -121,87 +47,24 @@ impl Deref for MemberDriver {
     }
 }
 
-fn summarize_input(input: &Input) -> InputSummary {
-    match input {
-        Input::Bonded(peer) | Input::Unbonded(peer) => InputSummary::Bond(*peer),
-        Input::Message(peer, envelope) => InputSummary::Message(summarize_message(*peer, envelope)),
-        Input::Read(read, _) => InputSummary::Read(*read),
-        _ => InputSummary::Other,
-    }
-}
-
-fn summarize_message(peer: PeerId, envelope: &Envelope) -> ReceivedMessage {
-    let summary = match &envelope.message {
-        Message::Hello(_) => MessageSummary::Hello,
-        Message::Merge(_) | Message::Recovery(_) => MessageSummary::Generations,
-        // A member that switches to another generation fetches that generation's state first.
-        Message::FetchManifest
-        | Message::FetchState { .. }
-        | Message::Manifest(_)
-        | Message::FetchChunk { .. }
-        | Message::Chunk { .. }
-        | Message::FetchEvents { .. }
-        | Message::Events { .. } => MessageSummary::Snapshot,
-        Message::Vote(Vote {
-            term,
-            pre,
-            is_granted: true,
-            ..
-        }) => MessageSummary::Vote {
-            term: *term,
-            pre: *pre,
-        },
-        Message::Append(append) => MessageSummary::Append {
-            term: append.term,
-            end: Index(append.previous.index.0 + append.entries.len() as u64),
-        },
-        Message::HeartbeatReply { term, round } => MessageSummary::AppendReply {
-            term: *term,
-            round: *round,
-            matched: None,
-        },
-        Message::AppendReply(reply) => MessageSummary::AppendReply {
-            term: reply.term,
-            round: reply.round,
-            matched: match reply.outcome {
-                AppendOutcome::Matched(index) => Some(index),
-                AppendOutcome::Conflict { .. } => None,
-            },
-        },
-        Message::ReadIndex { id } => MessageSummary::ReadIndex(*id),
-        _ => MessageSummary::Other,
-    };
-    ReceivedMessage {
-        from: Member {
-            peer,
-            incarnation: envelope.from,
-        },
-        run: envelope.run,
-        to: envelope.to,
-        generation: envelope.generation,
-        summary,
-    }
-}
-
 impl Machine for MemberDriver {
     type Input = Input;
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        self.begin();
-        self.inputs.push(summarize_input(&input));
+        let received = self.rules.before_input(&input);
         self.raft.handle(now, input);
+        self.rules.after_input(now, &self.raft, received.as_ref());
         if !self.batch_window.is_zero() && self.until.is_none() {
             self.until = Some(now + self.batch_window);
         }
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        self.begin();
         self.until = None;
         if self.raft.poll_timeout().is_some_and(|(at, _)| at <= now) {
-            self.had_timeout = true;
             self.raft.handle_timeout(now);
+            self.rules.after_timeout(&self.raft);
         }
     }
 
@@ -217,7 +80,10 @@ impl Machine for MemberDriver {
             return None;
         }
         let output = self.raft.poll_output();
-        self.is_drained |= output.is_none();
+        match &output {
+            Some(output) => self.rules.output(&self.raft, output),
+            None => self.rules.end_step(&self.raft),
+        }
         output
     }
 
@@ -276,20 +142,6 @@ mod tests {
         let mut expected = others.to_vec();
         expected.sort_unstable();
         assert_eq!(sent, expected, "each peer receives a hello");
-        assert_eq!(driver.inputs().len(), 2);
-        assert!(!driver.is_batching() && driver.sole_input().is_none());
-    }
-
-    #[test]
-    fn recorded_inputs_reset_when_outputs_are_polled() {
-        let mut driver = driver(Duration::ZERO);
-        driver.handle(Instant::ZERO, Input::Bonded(peer(NodeIndex(1))));
-        while driver.poll_output().is_some() {}
-        driver.handle(Instant::ZERO, Input::Read(ReadId(7), Duration::ZERO));
-        while driver.poll_output().is_some() {}
-        assert!(matches!(
-            driver.sole_input(),
-            Some(InputSummary::Read(ReadId(7)))
-        ));
+        assert!(!driver.is_batching());
     }
 }

@@ -74,9 +74,8 @@ fn accesses(
     for agreed in ledger.generations() {
         let list = accesses.entry(agreed.generation).or_default();
         for (bytes, (index, output)) in agreed.effects() {
-            let Some(call) = calls.get(&command_of(bytes).id) else {
-                continue;
-            };
+            let call = calls.get(&command_of(bytes).id);
+            let call = call.expect("a client has submitted each applied command");
             let before = value_of(output).expect("outputs are eight bytes");
             let Command { id, key, operation } = call.command;
             let returned = match call.end {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Entry, Envelope, Input, Message};
+use smalti_consensus::{Entry, Envelope, Input, Message, Priority};
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::chance;
 use smalti_sim::time::SimTime;
@@ -17,8 +17,9 @@ use super::peers::peer;
 pub(super) enum DeliveryMode {
     /// Messages are independent, and may be lost, duplicated or reordered.
     Datagrams,
-    /// Messages arrive in order and without loss until the bond breaks, which loses the messages in
-    /// flight. A partition holds messages back until it ends or the bond breaks.
+    /// Messages arrive without loss until the bond breaks, which loses the messages in flight. They
+    /// arrive in [order](StreamOrder), except that control messages overtake a backlog. A partition
+    /// holds messages back until it ends or the bond breaks.
     Streams,
 }
 
@@ -59,12 +60,48 @@ struct NodePair {
     unreached_since: Option<SimTime>,
 }
 
+/// The order of the messages in one direction of a bond.
+///
+/// As on the two streams of a real bond, a [control message](Priority::Control) follows only the
+/// earlier control messages, and any other message follows all earlier messages. A real bond uses
+/// its second stream only during a backlog, but other groups can cause one at any time.
+#[derive(Debug, Default)]
+struct StreamOrder {
+    bond: u32,
+    /// The latest arrival of a control message.
+    last_control: SimTime,
+    /// The latest arrival of any message.
+    last: SimTime,
+    /// The number of control messages that have overtaken another message, on any bond.
+    overtakes: u64,
+}
+
+impl StreamOrder {
+    /// Returns when a message is delivered whose packets arrive at `arrives`.
+    fn deliver_at(&mut self, bond: u32, priority: Priority, arrives: SimTime) -> SimTime {
+        if bond != self.bond {
+            *self = Self {
+                bond,
+                overtakes: self.overtakes,
+                ..Self::default()
+            };
+        }
+        if priority == Priority::Control {
+            self.last_control = self.last_control.max(arrives);
+            self.overtakes += u64::from(self.last_control < self.last);
+            self.last = self.last.max(arrives);
+            self.last_control
+        } else {
+            self.last = self.last.max(arrives);
+            self.last
+        }
+    }
+}
+
 /// The messages in one direction between two nodes.
 #[derive(Debug, Default)]
 struct DirectedPath {
-    /// The bond and the arrival time of the last message. The next message on that bond cannot
-    /// arrive earlier.
-    last_arrival: (u32, SimTime),
+    order: StreamOrder,
     /// The messages that a partition holds back.
     held: VecDeque<(u32, Envelope)>,
     /// The messages that were in flight when the partition began. They precede `held`.
@@ -124,6 +161,11 @@ impl BondedNetwork {
     pub(super) fn is_bonded(&self, node: NodeIndex, other: NodeIndex) -> bool {
         let (slot, side) = self.slot(node, other);
         self.pairs[slot].sides[side].bond.is_some()
+    }
+
+    /// Returns the number of control messages that have overtaken another message on a stream.
+    pub(super) fn overtakes(&self) -> u64 {
+        self.paths.iter().map(|path| path.order.overtakes).sum()
     }
 
     /// Drops the bonds of a node that has crashed or left. Its peers notice that later.
@@ -323,13 +365,7 @@ impl BondedNetwork {
         // and be replaced by a new bond.
         let arrives = sent.arrives.min(now + self.rules.idle_timeout);
         let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
-        let (of, before) = path.last_arrival;
-        let arrives = if of == bond {
-            arrives.max(before)
-        } else {
-            arrives
-        };
-        path.last_arrival = (bond, arrives);
+        let arrives = path.order.deliver_at(bond, envelope.priority(), arrives);
         Self::post(from, to, bond, envelope, arrives, ctx);
     }
 
@@ -408,4 +444,26 @@ fn len_of(envelope: &Envelope) -> usize {
             Message::Chunk { bytes, .. } => bytes.as_ref().map_or(0, bytes::Bytes::len),
             _ => 0,
         }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_control_messages_overtake_a_backlog() {
+        let mut order = StreamOrder::default();
+        let mut send = |bond, priority, arrives| {
+            let at = order.deliver_at(bond, priority, SimTime::from_nanos(arrives));
+            at.since(SimTime::ZERO).as_nanos()
+        };
+        assert_eq!(send(1, Priority::Normal, 100), 100);
+        assert_eq!(send(1, Priority::Deferred, 10), 100);
+        assert_eq!(send(1, Priority::Control, 20), 20, "it overtakes both");
+        assert_eq!(send(1, Priority::Control, 15), 20, "it follows the other");
+        assert_eq!(send(1, Priority::Control, 200), 200);
+        assert_eq!(send(1, Priority::Normal, 30), 200, "it overtakes nothing");
+        assert_eq!(send(2, Priority::Normal, 40), 40, "a new bond is empty");
+        assert_eq!(order.overtakes, 2);
+    }
 }

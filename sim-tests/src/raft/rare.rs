@@ -1,6 +1,9 @@
 //! The coverage points of the Raft scenarios: important states that runs rarely reach.
 
-use crate::Excuse;
+use std::sync::LazyLock;
+
+use super::excuses;
+use super::rules::points::OF_RULES;
 
 pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with uncommitted entries";
 pub(super) const TRUNCATED: &str = "conflicting entries were truncated";
@@ -26,20 +29,11 @@ pub(super) const PRE_VOTE_REFUSED: &str = "a pre-vote was refused";
 pub(super) const STEPPED_DOWN: &str = "a leader stepped down within its term";
 pub(super) const TWO_LEADERS: &str = "a leader was elected while an older one still led";
 pub(super) const READ_AFTER_LEADING: &str = "a leader's read was answered after it lost leadership";
-pub(super) const READ_FAILED: &str = "a read timed out";
-pub(super) const SESSION_LOST: &str =
-    "a call ended with an unknown outcome while its node kept running";
 pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was lost";
 pub(super) const CANCELLED: &str = "a command was cancelled and never applied";
 pub(super) const CANCELLED_TOO_LATE: &str = "a command was cancelled but still applied";
 pub(super) const DUPLICATE: &str = "a command was in the log twice";
 pub(super) const RESENT: &str = "a committed command was rejected, and applied at a later index";
-pub(super) const CAUGHT_IN_CHANGE: &str =
-    "the voters required by a configuration change in progress were lost";
-pub(super) const AVAILABILITY_UNCLEAR: &str =
-    "only some configurations of a generation had a live majority";
-pub(super) const TOO_FEW_TO_CREATE: &str =
-    "no group was created, and too few nodes remained to create one";
 pub(super) const LEFT_GENERATION: &str =
     "a member without a log left a generation that had no quorum";
 pub(super) const LEFT_GROUP: &str = "a member left the group permanently";
@@ -59,34 +53,40 @@ pub(super) const MERGED: &str = "two available generations merged";
 pub(super) const QUORUM_LOST: &str = "a member reported a lost quorum";
 pub(super) const RECOVERED: &str = "a group was recovered with proof";
 pub(super) const RECOVERY_FORCED: &str = "a group was recovered without proof";
-pub(super) const RECOVERED_WITH_UNKNOWN_VOTERS: &str =
-    "a group was recovered with proof while voters unknown to the participants could continue";
 pub(super) const FOLLOWED: &str =
     "a member switched to a generation that was recovered from its own";
 pub(super) const FOLLOWED_LATE: &str =
     "a member that had not participated in a recovery switched to the recovered generation";
-pub(super) const RECOVERY_LOST: &str = "a recovery lost an acknowledged write";
 pub(super) const FORK_MET: &str = "a recovered generation merged with its parent";
 pub(super) const ROLLED_BACK: &str = "a rollback removed log entries from a store";
-pub(super) const ROLLBACK_SKIPPED: &str =
-    "a rollback was skipped because not all other members would have detected it";
 pub(super) const ROLLED_BACK_VOTE: &str = "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
     "a member whose store had been rolled back became a voter again";
 pub(super) const AVAILABLE_IN_SPARSE_NETWORK: &str =
     "a group stayed available in a partially connected network";
 pub(super) const DEPARTED_RESPONDED: &str = "a departed member responded to a message";
-pub(super) const MAJORITY_LOST: &str = "a generation lost its majority permanently";
 pub(super) const MINORITY_BROKEN: &str = "some nodes stayed faulty until the end";
 pub(super) const SPLIT_APPEND: &str = "the entries for a follower did not fit in one append";
 pub(super) const EMPTY_PROBE: &str = "the entries of a probe were too large to be sent";
 pub(super) const FULL_WINDOW: &str = "the window of in-flight appends was full";
 pub(super) const BACKLOG: &str = "a backlog of appends required a separate heartbeat";
 pub(super) const FAR_BEHIND: &str = "a follower was too far behind to catch up from the leader";
+pub(super) const OVERTAKEN: &str = "a control message overtook a backlog";
 
-/// The coverage points of the limits of replication, which both scenarios must reach.
-pub(super) const OF_LIMITS: &[&str] =
-    &[SPLIT_APPEND, EMPTY_PROBE, FULL_WINDOW, BACKLOG, FAR_BEHIND];
+/// The coverage points of the limits of replication and of the links, which both scenarios must
+/// reach.
+pub(super) const OF_LIMITS: &[&str] = &[
+    SPLIT_APPEND,
+    EMPTY_PROBE,
+    FULL_WINDOW,
+    BACKLOG,
+    FAR_BEHIND,
+    OVERTAKEN,
+];
+
+/// The coverage points that `raft-small` must reach.
+pub(super) static REQUIRED_OF_SMALL: LazyLock<Vec<&str>> =
+    LazyLock::new(|| [OF_LIMITS, OF_RULES].concat());
 
 /// The coverage points of `raft-chaos`.
 pub(super) const ALL: &[&str] = &[
@@ -113,15 +113,15 @@ pub(super) const ALL: &[&str] = &[
     STEPPED_DOWN,
     TWO_LEADERS,
     READ_AFTER_LEADING,
-    READ_FAILED,
-    SESSION_LOST,
+    excuses::READ_FAILED,
+    excuses::WRITE_UNKNOWN,
     OUTPUT_LOST,
     CANCELLED,
     CANCELLED_TOO_LATE,
     DUPLICATE,
     RESENT,
-    CAUGHT_IN_CHANGE,
-    AVAILABILITY_UNCLEAR,
+    excuses::CAUGHT_IN_CHANGE,
+    excuses::AVAILABILITY_UNCLEAR,
     LEFT_GENERATION,
     LEFT_GROUP,
     CREATED_AGAIN,
@@ -140,7 +140,7 @@ pub(super) const ALL: &[&str] = &[
     RECOVERY_FORCED,
     FOLLOWED,
     FOLLOWED_LATE,
-    RECOVERY_LOST,
+    excuses::WRITES_LOST,
     FORK_MET,
     DEPARTED_RESPONDED,
     AVAILABLE_IN_SPARSE_NETWORK,
@@ -170,21 +170,3 @@ pub(super) const OF_SMALL: &[&str] = &[
     MERGED,
     RECOVERED,
 ];
-
-/// The situations that exempt a run from the liveness check.
-pub(super) const EXCUSES: &[Excuse] = &[
-    without_majority(CAUGHT_IN_CHANGE, 5_000),
-    without_majority(AVAILABILITY_UNCLEAR, 10_000),
-    without_majority(TOO_FEW_TO_CREATE, 10_000),
-    without_majority(MAJORITY_LOST, 10_000),
-    without_majority(RECOVERED_WITH_UNKNOWN_VOTERS, 10_000),
-];
-
-const fn without_majority(name: &'static str, limit_ppm: u32) -> Excuse {
-    Excuse {
-        name,
-        basis: "assumption 3",
-        out_of: None,
-        limit_ppm,
-    }
-}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
 use smalti_consensus::testing::{
-    Command, CommandId, Harness, LastStatus, Ledger, Recorded as _, Registers, value_of,
+    Command, CommandId, Harness, LastStatus, Ledger, Majorities, Recorded as _, Registers, value_of,
 };
 use smalti_consensus::{
     Configuration, Envelope, Generation, Index, Member, Message, Position, ProbeMessage, Recovery,
@@ -13,18 +13,18 @@ use smalti_consensus::{
 use smalti_sim::NodeIndex;
 
 use super::cluster::RaftCluster;
-use super::{peers, rare};
+use super::{excuses, peers, rare};
 use crate::Coverage;
 
 /// The origin of a recovered generation.
 #[derive(Clone, Debug)]
-pub(super) struct RecoveredOrigin {
+struct RecoveredOrigin {
     parent: Generation,
     /// The end of the parent's log, from which the generation continues.
     at: Position,
     is_proved: bool,
     /// The node that created the generation.
-    pub(super) creator: NodeIndex,
+    creator: NodeIndex,
     /// The members that have promised to stop participating in the parent, if these promises prove
     /// that the parent has ended.
     promisers: BTreeSet<Member>,
@@ -67,7 +67,7 @@ pub(super) struct Successors(BTreeMap<Generation, RecoveredOrigin>);
 
 impl Successors {
     /// Returns the origin of a generation, if it was recovered from another.
-    pub(super) fn find(&self, generation: &Generation) -> Option<&RecoveredOrigin> {
+    fn find(&self, generation: &Generation) -> Option<&RecoveredOrigin> {
         self.0.get(generation)
     }
 
@@ -136,7 +136,7 @@ impl Successors {
             let parent = ledger.find(&origin.parent);
             let acked = parent.map_or(Index::ZERO, |parent| parent.acked);
             if acked > origin.at.index {
-                coverage.reach(rare::RECOVERY_LOST);
+                coverage.reach(excuses::WRITES_LOST);
             }
         }
     }
@@ -156,7 +156,13 @@ pub(super) struct RecoveryPromises {
 
 impl RecoveryPromises {
     /// Records the promise in a message, or checks that the message does not break a promise.
-    pub(super) fn inspect_message(&mut self, member: Member, envelope: &Envelope, ledger: &Ledger) {
+    pub(super) fn inspect_message(
+        &mut self,
+        member: Member,
+        envelope: &Envelope,
+        ledger: &Ledger,
+        coverage: &mut Coverage,
+    ) {
         match &envelope.message {
             Message::Recovery(recover) => match &**recover {
                 ProbeMessage::Request {
@@ -189,7 +195,10 @@ impl RecoveryPromises {
             | Message::Vote(Vote {
                 is_granted: true, ..
             }) => {
-                let Some((of, participants)) = self.promised.get(&member) else {
+                let promised = self.promised.get(&member);
+                let Some((of, participants)) =
+                    promised.filter(|(of, _)| envelope.generation == Some(*of))
+                else {
                     return;
                 };
                 // A promise is invalid, and may be broken, if a member outside the recovery turns
@@ -199,10 +208,11 @@ impl RecoveryPromises {
                 let agreed = ledger.find(of);
                 let is_wrong = agreed.is_some_and(|it| !it.members().iter().all(is_known));
                 assert!(
-                    is_wrong || envelope.generation != Some(*of),
+                    is_wrong,
                     "{member} has promised to stop participating in {of}, but sends {:?}",
                     envelope.message
                 );
+                coverage.reach(excuses::PROMISE_REVOKED);
             }
             _ => {}
         }
@@ -260,7 +270,7 @@ pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &
             if is_over(node, parent, harness) {
                 harness.ledger.mark_ended(parent);
             } else {
-                coverage.reach(rare::RECOVERED_WITH_UNKNOWN_VOTERS);
+                coverage.reach(excuses::RECOVERED_WITH_UNKNOWN_VOTERS);
             }
         } else {
             coverage.reach(rare::RECOVERY_FORCED);
@@ -320,7 +330,7 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
             members().any(|(me, seen)| me == *voter && seen.last <= candidate.last)
         };
         let is_eligible = candidate.me.is_some_and(|me| configuration.is_voter(&me));
-        is_eligible && configuration.is_quorum(would_vote)
+        is_eligible && Majorities::of(configuration, would_vote).is_quorum()
     };
     let leads = |me: &Member, seen: &LastStatus| {
         seen.role == Role::Leader && could_lead(*me, seen, of, harness)
@@ -341,8 +351,9 @@ fn is_over(creator: NodeIndex, of: Generation, harness: &Harness) -> bool {
 
 /// Returns whether a leader still has a live majority.
 fn could_lead(me: Member, leader: &LastStatus, of: Generation, harness: &Harness) -> bool {
-    leader.configuration.is_quorum(|voter| {
+    let is_alive = |voter: &Member| {
         let mut all = harness.nodes().map(|node| &node.seen);
         *voter == me || all.any(|it| it.me == Some(*voter) && it.generation == Some(of))
-    })
+    };
+    Majorities::of(&leader.configuration, is_alive).is_quorum()
 }

@@ -14,7 +14,7 @@ use smalti_consensus::testing::Image;
 use smalti_sim::NodeIndex;
 
 use super::cluster::{RaftCluster, RaftContext};
-use super::{peers, rare};
+use super::{excuses, peers, rare};
 
 /// The minimum number of voters for a rollback. With only two voters, there is no quorum without
 /// the member that was rolled back.
@@ -72,14 +72,18 @@ impl RaftCluster {
         let voters = agreed
             .and_then(|agreed| agreed.configuration())
             .map_or(0, |it| it.old_voters().count());
-        let may_roll_back = copied.image.voters() >= VOTERS_MIN && voters >= VOTERS_MIN;
-        if ctx.is_up(node) || copied.boot >= ctx.boot(node) || !is_same || !may_roll_back {
+        if ctx.is_up(node) || copied.boot >= ctx.boot(node) || !is_same {
+            return false;
+        }
+        self.coverage.reach(excuses::ROLLBACKS);
+        if copied.image.voters().min(voters) < VOTERS_MIN {
+            self.coverage.reach(excuses::ROLLBACK_WITHOUT_QUORUM);
             return false;
         }
         let is_agreed =
             copied.was_voter.is_some() && copied.was_voter == self.is_voter_for_all(node);
         if !is_agreed || !self.all_know_a_run_since(then.boot, node, ctx) {
-            self.coverage.reach(rare::ROLLBACK_SKIPPED);
+            self.coverage.reach(excuses::ROLLBACK_UNDETECTABLE);
             return false;
         }
         if copied.image.last() < self.node(node).disk.image.last() {
@@ -119,7 +123,7 @@ impl RaftCluster {
                 let watch = &self.watches[other.0 as usize];
                 ctx.is_up(other)
                     && !self.node(other).is_stopped()
-                    && watch.evidence.run_of(node) == run
+                    && watch.last_runs[node.0 as usize] == run
             })
     }
 }

@@ -19,7 +19,8 @@ use super::clients::{CallOutcome, WriteCall};
 use super::cluster::{RaftEvent, RaftSim, creation_delay};
 use super::driven::MemberDriver;
 use super::plan::healthy_links;
-use super::{peers, rare};
+use super::sparse::request_read;
+use super::{excuses, peers, rare};
 
 /// The time limit, in election timeouts, for a write to be acknowledged. The members then have the
 /// same time again to converge.
@@ -29,6 +30,11 @@ const TIMEOUTS: u32 = 10;
 const MERGE_TIMEOUTS: u32 = 2 * (2 + 2) * 8;
 /// The interval at which the checks poll the group.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Records a coverage point or an excuse.
+pub(super) fn reach(sim: &mut RaftSim, point: &'static str) {
+    sim.environment_mut().0.coverage.reach(point);
+}
 
 /// Ends all faults. For [`FinalNetwork::FaultyMinority`], the function then crashes or partitions a
 /// minority of the nodes for the rest of the run, and returns those nodes.
@@ -80,8 +86,7 @@ pub(super) fn heal(
         });
     }
     if !broken.is_empty() {
-        let (environment, _) = sim.environment_mut();
-        environment.coverage.reach(rare::MINORITY_BROKEN);
+        reach(sim, rare::MINORITY_BROKEN);
     }
     broken
 }
@@ -248,8 +253,7 @@ pub(super) fn wait_until_settled(
                 let taken = match wait_for_write(sim, &survivor, limit, rng) {
                     Ok(taken) => taken,
                     Err(_) if is_caught_in_a_change(sim, &survivor, broken, healed) => {
-                        let (environment, _) = sim.environment_mut();
-                        environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
+                        reach(sim, excuses::CAUGHT_IN_CHANGE);
                         continue;
                     }
                     Err(cause) => return Err(cause),
@@ -264,21 +268,25 @@ pub(super) fn wait_until_settled(
                 };
                 let is_available =
                     |survivor: &&LiveGeneration| survivor.availability == Availability::Available;
+                if !next.iter().all(|it| is_available(&it)) {
+                    reach(sim, excuses::AVAILABILITY_UNCLEAR);
+                }
                 for survivor in next.iter().filter(is_available) {
-                    match wait_for_convergence(sim, survivor, broken, alone, limit) {
+                    let result = wait_for_convergence(sim, survivor, broken, alone, limit);
+                    match result.and_then(|()| wait_for_read(sim, survivor, limit, rng)) {
                         Ok(()) => {
                             converged.insert(survivor.generation);
                         }
                         // A voter may leave just as other voters become unreachable.
                         Err(_) if is_caught_in_a_change(sim, survivor, broken, healed) => {
-                            let (environment, _) = sim.environment_mut();
-                            environment.coverage.reach(rare::CAUGHT_IN_CHANGE);
+                            reach(sim, excuses::CAUGHT_IN_CHANGE);
                         }
                         // Another generation can exist for two reasons. Non-members may have
                         // created it before they discovered the surviving generation, and the two
                         // must then merge. Alternatively, an earlier recovery request may have
                         // taken effect in the meantime.
                         Err(_) if alone && has_another(sim, survivor, broken) => {
+                            reach(sim, excuses::LATE_GENERATION);
                             let live_generations = survivors(sim, broken);
                             let live_generations =
                                 wait_for_merge(sim, broken, live_generations, limit)?;
@@ -293,13 +301,11 @@ pub(super) fn wait_until_settled(
                 }
             }
             Availability::MajorityLost => {
-                let (environment, _) = sim.environment_mut();
-                environment.coverage.reach(rare::MAJORITY_LOST);
+                reach(sim, excuses::MAJORITY_LOST);
                 check_unavailable(sim, &survivor, limit, rng)?;
             }
             Availability::Unclear => {
-                let (environment, _) = sim.environment_mut();
-                environment.coverage.reach(rare::AVAILABILITY_UNCLEAR);
+                reach(sim, excuses::AVAILABILITY_UNCLEAR);
                 measured.push("the availability of a generation is unclear".to_owned());
             }
         }
@@ -407,6 +413,9 @@ fn wait_for_recovery(
         .filter(is_unavailable)
         .flat_map(|survivor| survivor.members.iter().copied())
         .collect();
+    if !to_recover.is_empty() {
+        reach(sim, excuses::OPERATOR_NEEDED);
+    }
     let deadline = sim.now() + limit;
     for node in to_recover {
         let (_, ctx) = sim.environment_mut();
@@ -533,8 +542,7 @@ fn wait_for_merge(
         sim.run_until(sim.now() + POLL_INTERVAL);
         live_generations = survivors(sim, broken);
     }
-    let (environment, _) = sim.environment_mut();
-    environment.coverage.reach(rare::MERGED);
+    reach(sim, rare::MERGED);
     Ok(live_generations)
 }
 
@@ -569,11 +577,10 @@ fn wait_for_creation(
             let live = environment.live(sim.context());
             let may_create = |node: &NodeIndex| {
                 let preference = environment.setup.preferences[node.0 as usize];
-                !environment.is_leaving(*node) && preference != LeadershipPreference::Observer
+                !environment.is_departing(*node) && preference != LeadershipPreference::Observer
             };
             if !live.iter().any(may_create) {
-                let (environment, _) = sim.environment_mut();
-                environment.coverage.reach(rare::TOO_FEW_TO_CREATE);
+                reach(sim, excuses::TOO_FEW_TO_CREATE);
                 return Ok(Vec::new());
             }
             return Err(format!(
@@ -584,17 +591,23 @@ fn wait_for_creation(
     }
 }
 
-/// Submits a write on a random member.
-fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> CallId {
+/// Returns a random member, which is not leaving unless all members are.
+fn random_member(sim: &RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> NodeIndex {
     let environment = sim.environment();
-    let stays = |node: &NodeIndex| !environment.is_leaving(*node);
+    let stays = |node: &NodeIndex| !environment.is_departing(*node);
     let stay: Vec<NodeIndex> = survivor.members.iter().copied().filter(stays).collect();
     let members = if stay.is_empty() {
         &survivor.members
     } else {
         &stay
     };
-    let node = members[below(rng, members.len() as u64) as usize];
+    members[below(rng, members.len() as u64) as usize]
+}
+
+/// Submits a write on a random member.
+fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> CallId {
+    let node = random_member(sim, survivor, rng);
+    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     environment
         .clients
@@ -606,6 +619,8 @@ fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> 
 struct Deadline {
     limit: Duration,
     at: SimTime,
+    /// The deadline without any restart.
+    first_at: SimTime,
     least_to_copy: u64,
     /// The events to copy at the previous check.
     to_copy: u64,
@@ -619,13 +634,14 @@ impl Deadline {
         Self {
             limit,
             at: sim.now() + limit,
+            first_at: sim.now() + limit,
             least_to_copy: u64::MAX,
             to_copy: 0,
             snapshots_left: 8,
         }
     }
 
-    fn has_passed(&mut self, sim: &RaftSim) -> bool {
+    fn has_passed(&mut self, sim: &mut RaftSim) -> bool {
         let nodes = sim.environment().live(sim.context()).into_iter();
         let to_copy = nodes.filter_map(|node| Some(sim.machine(node)?.status().events_to_copy));
         let to_copy: u64 = to_copy.sum();
@@ -636,6 +652,9 @@ impl Deadline {
         if (1..self.least_to_copy).contains(&to_copy) {
             self.least_to_copy = to_copy;
             self.at = sim.now() + self.limit;
+        }
+        if (self.first_at..self.at).contains(&sim.now()) {
+            reach(sim, excuses::SLOW_COPY);
         }
         sim.now() >= self.at
     }
@@ -677,6 +696,7 @@ fn wait_for_write(
             }
             CallOutcome::NotApplied if lacks_voters(sim, node) => {
                 if sim.now() >= begun + limit {
+                    reach(sim, excuses::TOO_FEW_VOTERS);
                     return Ok(sim.now().since(begun));
                 }
                 deadline = Deadline::after(sim, limit);
@@ -687,6 +707,7 @@ fn wait_for_write(
             // calls, or the group may have temporarily refused writes while it was sealed for a
             // merge.
             CallOutcome::Unknown | CallOutcome::NotApplied if is_in_time => {
+                reach(sim, excuses::REQUEST_REPEATED);
                 call = write(sim, survivor, rng);
             }
             end => {
@@ -699,6 +720,36 @@ fn wait_for_write(
         }
         sim.run_until(sim.now() + POLL_INTERVAL);
     }
+}
+
+/// Checks that a strong read on a member without other pending requests completes within the limit.
+fn wait_for_read(
+    sim: &mut RaftSim,
+    survivor: &LiveGeneration,
+    limit: Duration,
+    rng: &mut ChaCha8Rng,
+) -> Result<(), String> {
+    let node = random_member(sim, survivor, rng);
+    if sim.environment().is_departing(node) {
+        return Ok(());
+    }
+    let deadline = sim.now() + limit;
+    let mut read = request_read(sim, node);
+    while sim.now() < deadline {
+        sim.run_until(sim.now() + POLL_INTERVAL);
+        let clients = &sim.environment().clients;
+        if clients.reads[read].result.is_some() {
+            return Ok(());
+        }
+        if !clients.has_pending(node) {
+            reach(sim, excuses::REQUEST_REPEATED);
+            read = request_read(sim, node);
+        }
+    }
+    let states = describe(sim);
+    Err(format!(
+        "{limit:?} after the members had converged, no read of {node} has succeeded; {states}"
+    ))
 }
 
 /// Checks that a generation that has lost its majority acknowledges no new write.
@@ -732,6 +783,12 @@ fn wait_for_convergence(
     let mut deadline = Deadline::after(sim, limit);
     loop {
         let Some(cause) = divergence(sim, survivor, broken, alone) else {
+            let environment = sim.environment();
+            let is_leaving =
+                |node: &NodeIndex| environment.is_departing(*node) && !broken.contains(node);
+            if environment.live(sim.context()).iter().any(is_leaving) {
+                reach(sim, excuses::STILL_LEAVING);
+            }
             return Ok(());
         };
         if deadline.has_passed(sim) {
@@ -754,7 +811,7 @@ fn divergence(
     let environment = sim.environment();
     let mut first: Option<(NodeIndex, Index, u64)> = None;
     for node in environment.live(sim.context()) {
-        if broken.contains(&node) || environment.is_leaving(node) {
+        if broken.contains(&node) || environment.is_departing(node) {
             continue;
         }
         let machine = sim.machine(node)?;

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::testing::Majorities;
 use smalti_consensus::{CallId, Generation, LeadershipPreference, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::Fault;
@@ -14,8 +15,8 @@ use smalti_sim::rng::{below, chance};
 
 use super::clients::CallOutcome;
 use super::cluster::{RaftCluster, RaftSim};
-use super::rare;
-use super::settle::{POLL_INTERVAL, describe, lacks_voters, limit};
+use super::settle::{POLL_INTERVAL, describe, lacks_voters, limit, reach};
+use super::{excuses, rare};
 
 /// The largest ring in which any two nodes are connected through at most one other node. In a
 /// larger ring, a member may reach no follower of the leader, and may then recover the group.
@@ -115,6 +116,7 @@ pub(super) fn check_availability(
     let can_elect_leader =
         |sim: &RaftSim| (0..nodes).any(|node| can_be_elected(sim, NodeIndex(node), &pairs));
     if !can_elect_leader(sim) {
+        reach(sim, excuses::NOT_ELECTABLE);
         return Ok(());
     }
     for (one, other) in &pairs {
@@ -130,18 +132,17 @@ pub(super) fn check_availability(
     // A configuration change may have been in progress when the links failed, so the new voters may
     // be unable to reach each other.
     if !can_elect_leader(sim) {
+        reach(sim, excuses::NOT_ELECTABLE);
         sim.apply(Fault::RepairAll);
         sim.run_until(sim.now() + limit);
         return Ok(());
     }
     for node in (0..nodes).map(NodeIndex) {
+        reach(sim, excuses::SPARSE_CHECKS);
         check_write_and_read(sim, node, limit, &pairs)
             .map_err(|cause| format!("{index} {cause}"))?;
     }
-    let (environment, _) = sim.environment_mut();
-    environment
-        .coverage
-        .reach(rare::AVAILABLE_IN_SPARSE_NETWORK);
+    reach(sim, rare::AVAILABLE_IN_SPARSE_NETWORK);
     let before = leader(sim);
     let steady = sim.environment().config().election_timeout * STEADY_TIMEOUTS;
     sim.run_until(sim.now() + steady);
@@ -167,7 +168,7 @@ fn is_whole(sim: &RaftSim, available: &BTreeSet<Generation>) -> bool {
     let live = environment.live(sim.context());
     let stays = |node: &NodeIndex| {
         let generation = sim.machine(*node).and_then(|it| it.status().generation);
-        generation.is_some_and(|of| available.contains(&of)) && !environment.is_leaving(*node)
+        generation.is_some_and(|of| available.contains(&of)) && !environment.is_departing(*node)
     };
     live.len() == sim.context().nodes_count() as usize && live.iter().all(stays)
 }
@@ -200,7 +201,7 @@ fn reaches_quorum(
     let reached: Vec<_> = reached.map(|(_, machine)| machine.status().me).collect();
     sim.machine(node).is_some_and(|machine| {
         let configuration = machine.status().configuration;
-        configuration.is_quorum(|voter| reached.contains(voter))
+        Majorities::of(configuration, |voter| reached.contains(voter)).is_quorum()
     })
 }
 
@@ -220,19 +221,26 @@ fn can_be_elected(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, No
         })
 }
 
-/// Returns whether the group has a leader that retains its quorum, but that cannot serve `node`
+/// Returns an excuse if the group has a leader that retains its quorum, but that cannot serve `node`
 /// while the pairs in `disconnected` are disconnected.
-fn must_wait(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, NodeIndex)]) -> bool {
-    let Some((_, leader)) = leader(sim).filter(|_| !disconnected.is_empty()) else {
-        return false;
-    };
+fn must_wait(
+    sim: &RaftSim,
+    node: NodeIndex,
+    disconnected: &[(NodeIndex, NodeIndex)],
+) -> Option<&'static str> {
+    let (_, leader) = leader(sim).filter(|_| !disconnected.is_empty())?;
+    if !reaches_quorum(sim, leader, disconnected, |_| true) {
+        return None;
+    }
     // The replies of a rolled-back voter keep the leader from stepping down, but commit nothing.
     let ledger = &sim.environment().harness.ledger;
     let can_commit = reaches_quorum(sim, leader, disconnected, |voter| {
         !ledger.was_rolled_back(&voter.me)
     });
-    reaches_quorum(sim, leader, disconnected, |_| true)
-        && !(can_commit && is_connected(node, leader, disconnected))
+    if !is_connected(node, leader, disconnected) {
+        return Some(excuses::LEADER_UNREACHABLE);
+    }
+    (!can_commit).then_some(excuses::QUORUM_ROLLED_BACK)
 }
 
 /// Returns the leader with the highest term.
@@ -265,7 +273,11 @@ fn check_write_and_read(
             end,
             CallOutcome::Applied { .. } | CallOutcome::OutputLost(_)
         );
-        if (is_written && is_read) || must_wait(sim, node, disconnected) {
+        if is_written && is_read {
+            return Ok(());
+        }
+        if let Some(excuse) = must_wait(sim, node, disconnected) {
+            reach(sim, excuse);
             return Ok(());
         }
         if sim.now() >= by {
@@ -277,8 +289,10 @@ fn check_write_and_read(
         }
         let has_open = clients.has_pending(node);
         if matches!(end, CallOutcome::Unknown | CallOutcome::NotApplied) {
+            reach(sim, excuses::REQUEST_REPEATED);
             call = write(sim, node);
         } else if !is_read && !has_open {
+            reach(sim, excuses::REQUEST_REPEATED);
             read = request_read(sim, node);
         }
         sim.run_until(sim.now() + POLL_INTERVAL);
@@ -286,6 +300,7 @@ fn check_write_and_read(
 }
 
 fn write(sim: &mut RaftSim, node: NodeIndex) -> CallId {
+    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     environment
         .clients
@@ -293,7 +308,8 @@ fn write(sim: &mut RaftSim, node: NodeIndex) -> CallId {
 }
 
 /// Requests a linearizable read, and returns its index in the history.
-fn request_read(sim: &mut RaftSim, node: NodeIndex) -> usize {
+pub(super) fn request_read(sim: &mut RaftSim, node: NodeIndex) -> usize {
+    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     let RaftCluster {
         clients, harness, ..

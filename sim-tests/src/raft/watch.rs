@@ -4,32 +4,31 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_consensus::testing::Registers;
-use smalti_consensus::{
-    Generation, GenerationPhase, Index, Position, ReachedLimits, Role, Status, Term,
-};
+use smalti_consensus::{GenerationPhase, Position, ReachedLimits, Role, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 
 use super::clients::ReadResult;
 use super::cluster::RaftCluster;
 use super::driven::MemberDriver;
-use super::evidence::Evidence;
 use super::moments::Moment;
 use super::peers::peer;
 use super::rare;
+use super::rules::LastRuns;
 
 /// The observations of a node's current run, in addition to those of the harness.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
-    /// Whether the member has changed its incarnation in the current step.
-    pub(super) has_new_incarnation: bool,
-    pub(super) evidence: Evidence,
+    /// The runs of the other nodes that the member knows of.
+    pub(super) last_runs: LastRuns,
+    /// The number of coverage points of the rules that have been reported.
+    rule_points: usize,
+    /// Whether the member was asked to leave in this run. A restart cancels that request.
+    pub(super) is_departing: bool,
     /// The term in which a leader asked the member to start an election immediately.
     pub(super) transfer_term: Option<Term>,
     /// The node from which the member last requested a snapshot chunk.
     pub(super) fetches_from: Option<NodeIndex>,
-    /// The generation and the last index of the entries that the member has served in this step.
-    pub(super) served: Option<(Generation, Index)>,
     /// The peers that the member has been looking for since its group lost its quorum.
     pub(super) missing_peers: BTreeSet<PeerId>,
     /// Whether the member reports a lost quorum without any member that could still return.
@@ -56,12 +55,10 @@ impl RaftCluster {
         let status = machine.status();
         let host = self.harness.node_mut(&peer(node));
         let watch = &mut self.watches[node.0 as usize];
-        if let Some((generation, last)) = watch.served.take() {
-            assert!(
-                status.generation != Some(generation) || last <= status.commit,
-                "{node} serves entry {last}, but has committed only {}",
-                status.commit
-            );
+        watch.last_runs = *machine.rules.last_runs();
+        for point in &machine.rules.reached_points()[watch.rule_points..] {
+            self.coverage.reach(point);
+            watch.rule_points += 1;
         }
         watch.reports_permanent_loss = status.quorum_loss.is_some_and(|it| it.missing.is_empty());
         watch.missing_peers.clear();
@@ -70,7 +67,6 @@ impl RaftCluster {
         } else if host.departed.is_none() {
             host.departed = machine.departed_member(Incarnation::from_rng(&mut self.departed_rng));
         }
-        watch.has_new_incarnation = host.seen.me.is_some_and(|me| me != status.me);
         self.harness.begin_check(machine);
         let host = self.harness.node(&peer(node));
         if let Some((generation, state)) = status.generation.zip(host.state(machine)) {
@@ -79,10 +75,6 @@ impl RaftCluster {
             self.successors
                 .observe_start(&generation, node, state, seen);
         }
-        let mut evidence = std::mem::take(&mut self.watches[node.0 as usize].evidence);
-        self.step_checker(node)
-            .check_evidence(machine, &mut evidence);
-        self.watches[node.0 as usize].evidence = evidence;
         if status.generation.is_some() {
             self.report_coverage(node, machine, &status);
             self.report_limits(node, machine.reached_limits());

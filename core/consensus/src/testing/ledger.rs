@@ -11,8 +11,8 @@ use super::image::Image;
 use super::record::Recorded;
 use super::seen::{LastStatus, check_index_order};
 use super::{
-    Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Payload, Position,
-    Recovery, Role, Status,
+    Configuration, Generation, GenerationPhase, GroupMachine, Index, Majorities, Member, Payload,
+    Position, Recovery, Role, Status,
 };
 
 /// Optional properties that the ledger checks in addition to the safety rules.
@@ -273,7 +273,8 @@ impl Ledger {
                 || is_recovered
                 || is_same && image.is_some_and(|image| image.has(newest))
         };
-        let is_enough = |configuration: &Configuration| configuration.is_quorum(has_it);
+        let is_enough =
+            |configuration: &Configuration| Majorities::of(configuration, has_it).is_quorum();
         // Accept a quorum of the previous configuration too. The step may have committed the entry
         // first and appended a new configuration afterwards.
         assert!(
@@ -316,7 +317,7 @@ fn check_leader_rules(
     agreed: Option<&GenerationHistory>,
 ) {
     let status = machine.status();
-    if !seen.is_still_leader(&status) {
+    if status.role != Role::Leader {
         return;
     }
     let is_of_its_term = |index: Index| {
@@ -325,8 +326,10 @@ fn check_leader_rules(
     };
     // A member that has left can report a seal that was committed before this step.
     let is_committed_seal = agreed.is_some_and(|it| it.merging.has_seal_at(status.commit));
+    // A new leader may have advanced its commit index as a follower earlier in the step.
+    let has_counted = seen.is_still_leader(&status) && status.commit != seen.commit;
     assert!(
-        status.commit == seen.commit || is_of_its_term(status.commit) || is_committed_seal,
+        !has_counted || is_of_its_term(status.commit) || is_committed_seal,
         "{} leads term {} and commits {}, an entry of an earlier term, by counting replicas",
         status.me,
         status.term,
@@ -336,7 +339,8 @@ fn check_leader_rules(
         let entry = machine.entry(Index(*index));
         entry.is_some_and(|entry| matches!(entry.payload, Payload::Configuration(_)))
     };
-    if (seen.last.index.0 + 1..=status.last.index.0).any(|index| is_change(&index)) {
+    let mut appended = seen.last.index.0 + 1..=status.last.index.0;
+    if appended.any(|index| is_change(&index) && is_of_its_term(Index(index))) {
         assert!(
             is_of_its_term(status.commit),
             "{} changes the voters before committing an entry in term {}",

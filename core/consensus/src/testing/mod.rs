@@ -21,6 +21,7 @@
 //! | `record` | the commands that an application state machine has applied |
 //! | `ledger` | all generations of a run, and the rules between them |
 //! | `agreed` | the rules within one generation |
+//! | `majorities` | counts quorums independently of the members |
 //! | `merging` | the rules for merging generations |
 //! | `seen` | the status of a member after its last step |
 //! | `promises` | the rules for messages that require durable state |
@@ -43,6 +44,7 @@ mod image;
 mod jobs;
 mod ledger;
 mod list;
+mod majorities;
 mod memory;
 mod merging;
 mod node;
@@ -63,6 +65,7 @@ pub use harness::{Harness, MemberBehavior};
 pub use image::Image;
 pub use ledger::{Ledger, LedgerOptions};
 pub use list::List;
+pub use majorities::Majorities;
 pub use memory::{InMemoryStorage, StoreImage};
 pub use merging::SealHistory;
 pub use node::{Boot, Node};

@@ -27,6 +27,11 @@ impl Ledger {
             Message::RequestVote(request) => {
                 // A candidate votes for itself, and requests votes only after that vote is durable.
                 self.record_vote(envelope, request.term, me, me, run);
+                assert!(
+                    disk.is_none() || hard_state.is_some_and(|state| state.term >= request.term),
+                    "{me} requests votes for term {}, which is not durable",
+                    request.term
+                );
             }
             Message::Vote(Vote {
                 term,

@@ -176,6 +176,20 @@ fn detects_two_votes_in_one_term() {
 }
 
 #[test]
+fn a_quorum_is_more_than_half_of_the_old_and_of_the_new_voters() {
+    let [old, joint, new] = change(&[1, 2, 3], &[3, 4, 5, 6]);
+    let is_quorum = |configuration, numbers: &[u8]| {
+        let agrees = |voter: &Member| numbers.iter().any(|number| member(*number) == *voter);
+        Majorities::of(configuration, agrees).is_quorum()
+    };
+    assert!(is_quorum(&old, &[1, 2]) && !is_quorum(&old, &[1, 4, 5]));
+    assert!(is_quorum(&new, &[4, 5, 6]) && !is_quorum(&new, &[3, 4]));
+    assert!(is_quorum(&joint, &[1, 3, 4, 5]));
+    assert!(!is_quorum(&joint, &[1, 2, 3, 4]) && !is_quorum(&joint, &[3, 4, 5, 6]));
+    assert!(!is_quorum(&Configuration::default(), &[1]));
+}
+
+#[test]
 fn voters_change_through_a_joint_configuration() {
     let mut departures = Departures::default();
     configure(&change(&[1, 2, 3], &[3, 4, 5]), &departures);

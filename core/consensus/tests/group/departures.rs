@@ -108,7 +108,7 @@ impl DepartureCase {
             let mut present = self.present().filter(|other| *other != n);
             present.any(|other| self.status(other).is_some_and(|it| it.me == *voter))
         };
-        status.configuration.is_quorum(is_alive)
+        testing::Majorities::of(status.configuration, is_alive).is_quorum()
     }
 
     fn begin(&mut self, n: usize, kind: DepartureKind) {

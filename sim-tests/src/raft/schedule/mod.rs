@@ -23,7 +23,7 @@ use self::action::RaftAction;
 use self::player::SchedulePlayer;
 use self::setup::ScheduleSetup;
 use super::chaos::{RaftChaos, run_cluster};
-use super::rare;
+use super::{excuses, rare};
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// The scenario `raft-small`, which runs the [`RaftSchedule`] of each seed.
@@ -51,11 +51,11 @@ impl Scenario for Small {
     }
 
     fn required_points(&self) -> &'static [&'static str] {
-        rare::OF_LIMITS
+        &rare::REQUIRED_OF_SMALL
     }
 
     fn excuses(&self) -> &'static [Excuse] {
-        rare::EXCUSES
+        excuses::ALL
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
