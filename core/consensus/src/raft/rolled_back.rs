@@ -57,6 +57,11 @@ impl Raft {
         if !self.configuration().is_voter(&member) {
             return;
         }
+        // Safety: the member may have forgotten a later term, so its replies prove nothing. The
+        // progress reveals the rollback only if this leader has met an earlier run in its term.
+        if let Some(leading) = self.leader_state_mut() {
+            leading.suspect(member);
+        }
         let committed = self.log.configuration_as_of(self.commit);
         let demotions = committed.demotions_of(&member.peer);
         self.rolled_back.insert(member, demotions);

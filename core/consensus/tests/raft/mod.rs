@@ -317,6 +317,7 @@ scripts! {
         a_late_message_of_an_earlier_run_on_a_later_connection
         a_late_message_of_an_earlier_run_proves_nothing
         a_late_acknowledgement_of_an_earlier_run_proves_nothing
+        a_new_leader_does_not_count_a_rolled_back_voter
         a_rolled_back_member_is_not_elected
         a_rolled_back_member_is_served
         a_rolled_back_member_votes_again_once_demoted
