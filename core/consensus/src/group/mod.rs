@@ -25,3 +25,5 @@ mod transitions;
 
 pub use self::departed::{DepartedMember, DepartedReply};
 pub use self::machine::GroupMachine;
+#[cfg(feature = "testing")]
+pub use self::status::CountedProgress;

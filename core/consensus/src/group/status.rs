@@ -19,6 +19,16 @@ use crate::{
 
 static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
 
+/// The acknowledgements of one member, as its leader has recorded them.
+#[cfg(feature = "testing")]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CountedProgress {
+    /// The highest index that the member has stored.
+    pub matched: Index,
+    /// The latest round that the member has confirmed.
+    pub round: u64,
+}
+
 impl GroupMachine {
     /// Returns the status of this member.
     #[must_use]
@@ -166,6 +176,18 @@ impl GroupMachine {
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.stage.log().term_at(index)
+    }
+
+    /// Returns the index and the round for which this leader counts `member` towards a quorum, or
+    /// `None` if it does not count that member.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn counted_progress(&self, member: &crate::Member) -> Option<CountedProgress> {
+        let progress = self.stage.raft()?.progress_of(member)?;
+        (!progress.is_suspect).then_some(CountedProgress {
+            matched: progress.matched,
+            round: progress.round,
+        })
     }
 
     /// Returns the application's state at the [applied index](Status::applied), unless a

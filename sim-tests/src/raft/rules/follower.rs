@@ -71,6 +71,9 @@ impl FollowerRules {
                 round,
                 commit,
             } => {
+                let is_missing = machine.term_at(commit.index) != Some(commit.term);
+                let has_tail = before.commit < commit.index.min(before.last.index);
+                reached.add_if(is_missing && has_tail, points::HEARTBEAT_OF_LOST_ENTRY);
                 report(*commit);
                 self.follow(now, leader, *term, *round);
             }
@@ -78,12 +81,6 @@ impl FollowerRules {
                 entries.iter().map(Entry::position).for_each(report)
             }
             Message::Manifest(Some(manifest)) if Some(manifest.generation) == before.generation => {
-                let Position { term, index } = manifest.position;
-                let is_within = before.commit < index && index < before.last.index;
-                reached.add_if(
-                    is_within && machine.term_at(index) == Some(term),
-                    points::SNAPSHOT_WITHIN_LOG,
-                );
                 report(manifest.position);
             }
             // A member that has left the generation reports the seal under which it has left.

@@ -1,5 +1,7 @@
 //! The rules of a leader.
 //!
+//! - It credits a member only with the replies of the leader's term, and not with those that the
+//!   member has sent after a known rollback.
 //! - It commits an entry only once a quorum has acknowledged it in the leader's term.
 //! - It sends entries only once its term is durable, and announces only committed entries.
 //! - It answers a read only once a quorum has echoed a round that began after the read arrived. The
@@ -9,13 +11,13 @@
 
 use std::collections::BTreeMap;
 
-use smalti_consensus::group::GroupMachine;
+use smalti_consensus::group::{CountedProgress, GroupMachine};
 use smalti_consensus::{AppendOutcome, Index, Member, Message, Position, Term};
 
 use super::MemberView;
 use super::log::{LogTerms, ObservedLog};
 use super::points::{self, ReachedPoints};
-use super::senders::MessageSource;
+use super::senders::{KnownSenders, MessageSource};
 use super::tally::{Electorate, Support};
 
 /// The highest index and the latest round that one run of a member has acknowledged.
@@ -139,6 +141,36 @@ impl LeaderRules {
                 round,
             }),
         }
+    }
+
+    /// Checks the leader's record of a member from which it has just received a message. A wrong
+    /// record decides a commit or a read only if the other members happen to be slower.
+    pub(super) fn check_progress(
+        &self,
+        machine: &GroupMachine,
+        member: Member,
+        view: &MemberView,
+        senders: &KnownSenders,
+    ) {
+        let Some(counted) = machine.counted_progress(&member) else {
+            return;
+        };
+        let mut proved = CountedProgress::default();
+        let of_member = self
+            .acknowledgements
+            .iter()
+            .filter(|it| it.source.member == member);
+        for acknowledgement in of_member.filter(|it| !senders.is_rolled_back(&it.source)) {
+            proved.matched = proved.matched.max(acknowledgement.matched);
+            proved.round = proved.round.max(acknowledgement.round);
+        }
+        assert!(
+            counted.matched <= proved.matched && counted.round <= proved.round,
+            "{} credits {member} with {counted:?}, but the replies that count in term {} prove only \
+             {proved:?}",
+            view.me,
+            self.term
+        );
     }
 
     /// Counts the members that have the leader's entry at `index`.

@@ -260,6 +260,7 @@ impl RuleChecker {
             .receive(now, machine, received, &view, &mut self.reached);
         if let Some(leader) = self.leader.as_mut().filter(|_| view.leads()) {
             leader.receive(source, message, &view, &mut self.reached);
+            leader.check_progress(machine, source.member, &view, &self.senders);
         }
     }
 
@@ -296,6 +297,11 @@ impl RuleChecker {
             return self.enter_generation(machine, after);
         }
         let configuration = Rc::clone(self.log.configuration());
+        let has_installed = before.commit < after.base && after.base == after.commit;
+        self.reached.add_if(
+            has_installed && after.base < before.last.index && after.last == before.last,
+            points::SNAPSHOT_WITHIN_LOG,
+        );
         if after.last != before.last {
             // The turn may have confirmed reads before it changed the configuration.
             self.confirm_reads();

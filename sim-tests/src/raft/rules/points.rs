@@ -33,7 +33,8 @@ points! {
     PREVIOUS_TERM_DIFFERS: "a follower had another entry before the entries of an append",
     APPEND_ENDS_EARLY: "an append repeated entries, and ended before the follower's log",
     COMMIT_BEYOND_MATCH: "a leader's commit index covered entries that a follower had not matched",
-    SNAPSHOT_WITHIN_LOG: "a member received a snapshot that its log continued",
+    HEARTBEAT_OF_LOST_ENTRY: "a heartbeat committed an entry that the follower had lost",
+    SNAPSHOT_WITHIN_LOG: "a member installed a snapshot that its log continued",
     UNCOMMITTED_REQUESTED: "a member was asked for entries that it had not committed",
     CONFIGURATION_TRUNCATED: "a truncation reverted a configuration",
 
