@@ -12,7 +12,7 @@ use smalti_fuzz::{catalog_merge, raft};
 fn raft_failure_fits_on_a_screen() {
     let binary = env!("CARGO_BIN_EXE_raft");
     let report = report(&raft::TARGET, binary, Mutant::VoteForShorterLog);
-    assert!(report.contains("leader completeness: n"), "{report}");
+    assert!(report.contains("grants its vote, although"), "{report}");
 }
 
 #[test]

@@ -96,7 +96,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UnsyncedEntriesCounted
         | Mutant::UncommittedIndexAnnounced
         | Mutant::MatchingEntriesTruncated
-        | Mutant::SnapshotDropsMatchingLog
+        | Mutant::StaleRoundEchoed
         | Mutant::JointConfigurationSkipped
         | Mutant::LearnerConfirmsRead
         | Mutant::ReadIndexBelowCommit
@@ -307,8 +307,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::GenerationIgnored
         // The sans-IO campaigns damage no data of a running member.
         | Mutant::DamageNotRepaired
-        // An append must be delayed until its sender leads a later term.
-        | Mutant::StaleRoundEchoed
+        // Only about one in 1,500 runs installs a snapshot that the log continues.
+        | Mutant::SnapshotDropsMatchingLog
         // The fuzz target `catalog_merge` detects these.
         | Mutant::DigestNotCompared
         | Mutant::RunNotCompared

@@ -33,29 +33,51 @@ const UNKNOWN_VOTERS: &str = "open defect, a partitioned member can recover from
 const HIDDEN_LOSS: &str = "open defect, a rolled-back voter can hide a lost quorum";
 
 excuses! {
-    WRITE_REJECTED: "a write was rejected", FAULTS_END, Some(WRITES), 1_000_000;
-    WRITE_UNKNOWN: "a write on a running node had an unknown outcome", FAULTS_END, Some(WRITES), 1_000_000;
-    READ_FAILED: "a read failed", FAULTS_END, Some(READS), 1_000_000;
-    WRITES_LOST: "a recovery lost an acknowledged write", COPIES, None, 1_000_000;
-    WRITE_UNOBSERVED: "only a member that crashed had applied an acknowledged write", COPIES, None, 1_000_000;
-    RECOVERED_WITH_UNKNOWN_VOTERS: "a group was recovered with proof while voters unknown to the participants could continue", UNKNOWN_VOTERS, None, 10_000;
-    PROMISE_REVOKED: "a member broke a recovery promise that had overlooked another member", UNKNOWN_VOTERS, None, 1_000_000;
+    WRITE_REJECTED: "a write was rejected",
+        FAULTS_END, Some(WRITES), 300_000;
+    WRITE_UNKNOWN: "a write on a running node had an unknown outcome",
+        FAULTS_END, Some(WRITES), 100_000;
+    READ_FAILED: "a read failed",
+        FAULTS_END, Some(READS), 450_000;
+    WRITES_LOST: "a recovery lost an acknowledged write",
+        COPIES, None, 150_000;
+    WRITE_UNOBSERVED: "only a member that crashed had applied an acknowledged write",
+        COPIES, None, 20_000;
+    RECOVERED_WITH_UNKNOWN_VOTERS: "a group was recovered with proof while unknown voters could continue",
+        UNKNOWN_VOTERS, None, 10_000;
+    PROMISE_REVOKED: "a member broke a recovery promise that had overlooked another member",
+        UNKNOWN_VOTERS, None, 20_000;
 
-    OPERATOR_NEEDED: "a group without a certain majority waited for a forced recovery", MAJORITY, None, 1_000_000;
-    CAUGHT_IN_CHANGE: "the voters required by a configuration change in progress were lost", MAJORITY, None, 5_000;
-    AVAILABILITY_UNCLEAR: "only some configurations of a generation had a live majority", MAJORITY, None, 10_000;
-    MAJORITY_LOST: "a generation lost its majority permanently", MAJORITY, None, 10_000;
-    TOO_FEW_TO_CREATE: "no group was created, because only observers and leaving nodes remained", "assumption 5, creation requires eligible nodes", None, 10_000;
-    TOO_FEW_VOTERS: "a group rejected writes after the faults", "the setting min_voters", None, 1_000_000;
-    REQUEST_REPEATED: "a request after the faults failed, and was repeated within the time limit", "query_timeout, the eviction of sessions, and seals", Some(FINAL_REQUESTS), 1_000_000;
-    SLOW_COPY: "a member exceeded a time limit while it kept copying events", FAULTS_END, None, 1_000_000;
-    LATE_GENERATION: "the members converged only after another generation had appeared and merged", "assumption 5, a group can be created twice", None, 1_000_000;
-    STILL_LEAVING: "a member that was leaving did not have to converge", "a departure waits for another copy", None, 1_000_000;
+    OPERATOR_NEEDED: "a group without a certain majority waited for a forced recovery",
+        MAJORITY, None, 30_000;
+    CAUGHT_IN_CHANGE: "the voters required by a configuration change in progress were lost",
+        MAJORITY, None, 5_000;
+    AVAILABILITY_UNCLEAR: "only some configurations of a generation had a live majority",
+        MAJORITY, None, 10_000;
+    MAJORITY_LOST: "a generation lost its majority permanently",
+        MAJORITY, None, 10_000;
+    TOO_FEW_TO_CREATE: "no group was created, because only observers or leavers remained",
+        "assumption 5, creation requires eligible nodes", None, 10_000;
+    TOO_FEW_VOTERS: "a group rejected writes after the faults",
+        "the setting min_voters", None, 30_000;
+    REQUEST_REPEATED: "a request after the faults failed, and was repeated in time",
+        "query_timeout, the eviction of sessions, and seals", Some(FINAL_REQUESTS), 150_000;
+    SLOW_COPY: "a member exceeded a time limit while it kept copying events",
+        FAULTS_END, None, 20_000;
+    LATE_GENERATION: "the members converged only after a new generation had merged",
+        "assumption 5, a group can be created twice", None, 10_000;
+    STILL_LEAVING: "a member that was leaving did not have to converge",
+        "the scenarios leave without a deadline", None, 30_000;
 
-    NOT_ELECTABLE: "no node of a sparse network reached a quorum that would elect it", MAJORITY, None, 1_000_000;
-    LEADER_UNREACHABLE: "a node served no requests without a link to the leader", FAULTS_END, Some(SPARSE_CHECKS), 1_000_000;
-    QUORUM_ROLLED_BACK: "a leader reached a quorum only with a rolled-back voter", HIDDEN_LOSS, Some(SPARSE_CHECKS), 1_000_000;
+    NOT_ELECTABLE: "no node of a sparse network reached a quorum that would elect it",
+        MAJORITY, None, 20_000;
+    LEADER_UNREACHABLE: "a node served no requests without a link to the leader",
+        FAULTS_END, Some(SPARSE_CHECKS), 450_000;
+    QUORUM_ROLLED_BACK: "a leader reached a quorum only with a rolled-back voter",
+        HIDDEN_LOSS, Some(SPARSE_CHECKS), 20_000;
 
-    ROLLBACK_UNDETECTABLE: "a rollback was skipped because not all other members would have detected it", "limit 7, a data directory must never be rolled back", Some(ROLLBACKS), 1_000_000;
-    ROLLBACK_WITHOUT_QUORUM: "a rollback was skipped because the other voters were no quorum", HIDDEN_LOSS, Some(ROLLBACKS), 1_000_000;
+    ROLLBACK_UNDETECTABLE: "a rollback was skipped because a member would not have detected it",
+        "limit 7, a data directory must never be rolled back", Some(ROLLBACKS), 750_000;
+    ROLLBACK_WITHOUT_QUORUM: "a rollback was skipped because the other voters were no quorum",
+        HIDDEN_LOSS, Some(ROLLBACKS), 50_000;
 }

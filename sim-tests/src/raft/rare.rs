@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::excuses;
-use super::rules::points::OF_RULES;
+use super::rules::points::{OF_RULES, SNAPSHOT_WITHIN_LOG};
 
 pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with uncommitted entries";
 pub(super) const TRUNCATED: &str = "conflicting entries were truncated";
@@ -152,6 +152,7 @@ pub(super) const OF_SMALL: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
     RESTORED,
+    SNAPSHOT_WITHIN_LOG,
     DEMOTED,
     TRANSFERRED,
     TWO_LEADERS,

@@ -496,3 +496,30 @@ impl Raft {
         }
     }
 }
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use smalti_base::Mutant;
+
+    use super::*;
+    use crate::raft::test_samples as samples;
+
+    fn snapshot_retains_later_entries(mutant: Option<Mutant>) {
+        let (mut ctx, mut raft) = samples::member(&samples::entries(2..=5, 1));
+        raft.config.mutant = mutant;
+        raft.install(&mut ctx, Instant::ZERO, &samples::manifest(3, 1));
+        assert_eq!(raft.log.base().index, Index(3));
+        assert_eq!(raft.last().index, Index(5), "entries were dropped");
+    }
+
+    #[test]
+    fn a_snapshot_retains_the_entries_that_continue_it() {
+        snapshot_retains_later_entries(None);
+    }
+
+    #[test]
+    #[should_panic(expected = "entries were dropped")]
+    fn a_snapshot_that_drops_a_matching_log_is_detected() {
+        snapshot_retains_later_entries(Some(Mutant::SnapshotDropsMatchingLog));
+    }
+}

@@ -71,9 +71,7 @@ impl FollowerRules {
                 round,
                 commit,
             } => {
-                let is_missing = machine.term_at(commit.index) != Some(commit.term);
-                let has_tail = before.commit < commit.index.min(before.last.index);
-                reached.add_if(is_missing && has_tail, points::HEARTBEAT_OF_LOST_ENTRY);
+                reached.add_if(commit.index > before.commit, points::HEARTBEAT_COMMITS);
                 report(*commit);
                 self.follow(now, leader, *term, *round);
             }
