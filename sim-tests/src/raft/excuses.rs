@@ -43,7 +43,7 @@ excuses! {
         COPIES, None, 150_000;
     WRITE_UNOBSERVED: "only a member that crashed had applied an acknowledged write",
         COPIES, None, 20_000;
-    RECOVERED_WITH_UNKNOWN_VOTERS: "a group was recovered with proof while unknown voters could continue",
+    RECOVERED_WITH_UNKNOWN_VOTERS: "a proof of a recovery overlooked unknown voters",
         UNKNOWN_VOTERS, None, 10_000;
     PROMISE_REVOKED: "a member broke a recovery promise that had overlooked another member",
         UNKNOWN_VOTERS, None, 20_000;

@@ -221,8 +221,8 @@ fn can_be_elected(sim: &RaftSim, node: NodeIndex, disconnected: &[(NodeIndex, No
         })
 }
 
-/// Returns an excuse if the group has a leader that retains its quorum, but that cannot serve `node`
-/// while the pairs in `disconnected` are disconnected.
+/// Returns an excuse if the group has a leader that retains its quorum, but that cannot serve
+/// `node` while the pairs in `disconnected` are disconnected.
 fn must_wait(
     sim: &RaftSim,
     node: NodeIndex,

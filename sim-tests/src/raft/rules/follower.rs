@@ -76,7 +76,7 @@ impl FollowerRules {
                 self.follow(now, leader, *term, *round);
             }
             Message::Fetched { entries, .. } => {
-                entries.iter().map(Entry::position).for_each(report)
+                entries.iter().map(Entry::position).for_each(report);
             }
             Message::Manifest(Some(manifest)) if Some(manifest.generation) == before.generation => {
                 report(manifest.position);
@@ -175,7 +175,8 @@ impl FollowerRules {
         if let Some(AppendOutcome::Matched(index)) = outcome {
             assert!(
                 followed.as_ref().is_some_and(|it| index <= it.matched),
-                "{me} acknowledges {index} in term {term}, which no append has matched: {followed:?}"
+                "{me} acknowledges {index} in term {term}, which no append has matched: \
+                 {followed:?}"
             );
             // A later term may have replaced the entry since, and a snapshot a committed one.
             let is_relevant = term == view.term && index > view.commit;

@@ -166,8 +166,8 @@ impl LeaderRules {
         }
         assert!(
             counted.matched <= proved.matched && counted.round <= proved.round,
-            "{} credits {member} with {counted:?}, but the replies that count in term {} prove only \
-             {proved:?}",
+            "{} credits {member} with {counted:?}, but the replies that count in term {} prove \
+             only {proved:?}",
             view.me,
             self.term
         );

@@ -114,8 +114,8 @@ impl LocalReads {
         let read = self.pending.remove(&id);
         let Some(index) = read.as_ref().and_then(|read| read.index) else {
             panic!(
-                "{me} completes {id:?}, but neither a quorum nor a leader has confirmed it since it \
-                 began: {read:?}"
+                "{me} completes {id:?}, but neither a quorum nor a leader has confirmed it since \
+                 it began: {read:?}"
             );
         };
         assert!(

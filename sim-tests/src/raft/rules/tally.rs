@@ -77,7 +77,7 @@ impl<'a> Electorate<'a> {
             Support::WithUnsyncedWrite
         } else if majorities.of_old_voters || majorities.of_new_voters {
             Support::OneMajority
-        } else if supporters.clone().any(is_learner) {
+        } else if supporters.into_iter().any(is_learner) {
             Support::WithLearner
         } else {
             Support::Minority
