@@ -85,6 +85,24 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SealNotRevalidated
         | Mutant::PromiseDigestNotChecked
         | Mutant::VoteForRolledBack
+        | Mutant::PreVoteCountedAsVote
+        | Mutant::SecondVoteGranted
+        | Mutant::VoteDespiteLeader
+        | Mutant::VoteRequestNotPersisted
+        | Mutant::StaleTransferAccepted
+        | Mutant::TransferBeforeCaughtUp
+        | Mutant::StaleAppendAccepted
+        | Mutant::StaleAckCounted
+        | Mutant::UnsyncedEntriesCounted
+        | Mutant::UncommittedIndexAnnounced
+        | Mutant::MatchingEntriesTruncated
+        | Mutant::StaleRoundEchoed
+        | Mutant::JointConfigurationSkipped
+        | Mutant::LearnerConfirmsRead
+        | Mutant::ReadIndexBelowCommit
+        | Mutant::StaleHeartbeatAnswered
+        | Mutant::RolledBackVoteCounted
+        | Mutant::RolledBackAckCounted
         | Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
@@ -289,8 +307,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::GenerationIgnored
         // The sans-IO campaigns damage no data of a running member.
         | Mutant::DamageNotRepaired
-        // An append must be delayed until its sender leads a later term.
-        | Mutant::StaleRoundEchoed
+        // Only about one in 1,500 runs installs a snapshot that the log continues.
+        | Mutant::SnapshotDropsMatchingLog
         // The fuzz target `catalog_merge` detects these.
         | Mutant::DigestNotCompared
         | Mutant::RunNotCompared

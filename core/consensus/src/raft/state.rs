@@ -291,7 +291,7 @@ impl Raft {
         }
         // If the log contains the snapshot's last entry, the later entries are valid and may
         // already have been acknowledged.
-        let keeps_log = self.log.has(position);
+        let keeps_log = self.log.has(position) && !mutant!(self.config, SnapshotDropsMatchingLog);
         if keeps_log {
             self.log.compact_through(position.index);
         } else {
@@ -494,5 +494,32 @@ impl Raft {
                 "a leader records itself as the leader"
             );
         }
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use smalti_base::Mutant;
+
+    use super::*;
+    use crate::raft::test_samples as samples;
+
+    fn snapshot_retains_later_entries(mutant: Option<Mutant>) {
+        let (mut ctx, mut raft) = samples::member(&samples::entries(2..=5, 1));
+        raft.config.mutant = mutant;
+        raft.install(&mut ctx, Instant::ZERO, &samples::manifest(3, 1));
+        assert_eq!(raft.log.base().index, Index(3));
+        assert_eq!(raft.last().index, Index(5), "entries were dropped");
+    }
+
+    #[test]
+    fn a_snapshot_retains_the_entries_that_continue_it() {
+        snapshot_retains_later_entries(None);
+    }
+
+    #[test]
+    #[should_panic(expected = "entries were dropped")]
+    fn a_snapshot_that_drops_a_matching_log_is_detected() {
+        snapshot_retains_later_entries(Some(Mutant::SnapshotDropsMatchingLog));
     }
 }
