@@ -12,7 +12,7 @@ use smalti_sim::sleep;
 use super::actions::{Argument, MapCall, NodeAction, StepAction};
 use super::context::FAILOVER;
 use super::engine::{Completion, Script, host_name};
-use super::handles::{AppHandle, OpenRequest};
+use super::handles::{AppHandle, OpenRequest, TypedHandle};
 use super::journal::{Declaration, HandleRole, Method, Stamp};
 use super::process::AppProcess;
 use super::world::{LastingFault, Subject};
@@ -365,6 +365,9 @@ impl AppProcess {
 
     async fn audit_map(&self, handle: &AppHandle) -> Result<(), Error> {
         let argument = Argument::default();
+        if let TypedHandle::MapWriter(map) = &handle.typed {
+            map.online().await?;
+        }
         self.call_map_with(handle, MapCall::Read, argument).await?;
         // Writes resume a few seconds after a removal has freed the disk.
         while let Err(error) = self.call_map_with(handle, MapCall::Insert, argument).await {

@@ -23,7 +23,10 @@ use crate::{Options, Outcome};
 pub(super) const LOWERED_GROUPS_MAX: usize = 6;
 /// The size in bytes of a small disk, which a few large values fill.
 const SMALL_DISK: u64 = 2 << 20;
+/// The factor by which a slow disk takes longer.
+const DISK_SLOWDOWN: u32 = 20;
 
+/// The host from which the guest sends admin commands.
 pub(super) const GUEST_CLI: &str = "cli";
 
 pub(super) fn host_name(node: usize) -> String {
@@ -43,6 +46,7 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
         journal: RefCell::new(Journal::new(world.setup.clone())),
         inboxes: RefCell::default(),
         guest_cli: RefCell::default(),
+        leases: RefCell::default(),
     });
     // The world determines the faults and the operations.
     let options = Options {
@@ -160,6 +164,9 @@ impl Script {
             let mut faults = DiskFaults::default();
             faults.capacity_bytes = Some(SMALL_DISK);
             self.control.disk(&host_name(node)).set_faults(faults);
+        }
+        for node in (0..setup.nodes.len()).filter(|_| setup.has_slow_disks) {
+            self.control.disk(&host_name(node)).slow_down(DISK_SLOWDOWN);
         }
         let has_started = || self.run.inboxes.borrow().len() == setup.nodes.len();
         if !self.wait(Duration::from_secs(10), has_started).await {

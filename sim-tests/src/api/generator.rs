@@ -108,6 +108,7 @@ fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
         has_small_disks: is_durable && subject == Subject::Map && dice.percent(10),
         has_lowered_limits: dice.percent(50),
         uses_turmoil: dice.percent(10),
+        has_slow_disks: is_durable && dice.percent(20),
         lasting_fault,
     }
 }

@@ -30,6 +30,8 @@ mod journal;
 mod leases;
 mod map;
 mod process;
+#[cfg(test)]
+mod tests;
 mod world;
 
 use std::sync::OnceLock;

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
@@ -35,6 +35,8 @@ pub(super) struct WorldRun {
     pub(super) inboxes: RefCell<BTreeMap<usize, Inbox>>,
     /// A second node of the guest, which sends its admin commands as the CLI would.
     pub(super) guest_cli: RefCell<Option<Network>>,
+    /// The leases of all processes.
+    pub(super) leases: RefCell<Vec<Weak<HeldLease>>>,
 }
 
 pub(super) struct Inbox {

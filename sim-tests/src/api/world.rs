@@ -40,6 +40,8 @@ pub(super) struct WorldSetup {
     /// Whether the nodes lack a data directory, so that their keys change at a restart.
     pub(super) is_diskless: bool,
     pub(super) has_small_disks: bool,
+    /// Whether a sync takes long enough that a crash can interrupt it.
+    pub(super) has_slow_disks: bool,
     /// Whether the simulator lowers the product's limits.
     pub(super) has_lowered_limits: bool,
     /// Whether the hosts run on turmoil, which is slower than the simulator's own executor.
@@ -148,10 +150,11 @@ impl WorldSetup {
         self.guest.is_some() && node + 1 == self.nodes.len()
     }
 
-    /// Returns a bound on the time of one round trip.
+    /// Returns a bound on the time of one round trip, including a sync at the peer.
     pub(super) fn round_trip(&self) -> Duration {
         let mean = 2 * Duration::from_millis(self.latency_ms.unwrap_or(20));
-        if self.has_jitter { 2 * mean } else { mean }
+        let sync = Duration::from_millis(if self.has_slow_disks { 200 } else { 0 });
+        sync + if self.has_jitter { 2 * mean } else { mean }
     }
 }
 
@@ -223,8 +226,9 @@ impl World {
         filter.simplify(WorldPart::Dimension, 5, &mut setup.has_lowered_limits);
         filter.simplify(WorldPart::Dimension, 6, &mut setup.uses_turmoil);
         filter.simplify(WorldPart::Dimension, 7, &mut setup.lasting_fault);
+        filter.simplify(WorldPart::Dimension, 8, &mut setup.has_slow_disks);
         if setup.guest.is_none() {
-            filter.simplify(WorldPart::Dimension, 8, &mut setup.protection);
+            filter.simplify(WorldPart::Dimension, 9, &mut setup.protection);
         }
 
         let is_retained = |node: &usize| {

@@ -208,6 +208,11 @@ impl AppProcess {
             usage: handle.usage.clone(),
         });
         lease.poll();
+        // Two holders may overlap for less than the poll interval.
+        let mut all = self.run.leases.take();
+        all.retain(|other| other.upgrade().is_some_and(|other| other.poll()));
+        all.push(Rc::downgrade(&lease));
+        self.run.leases.replace(all);
         spawn_local(HeldLease::monitor(Rc::downgrade(&lease)));
         self.check_value(handle, &lease, key, value).await;
         Ok(Some(lease))
