@@ -125,6 +125,11 @@ impl Argument {
         self.choose([Delete, Recover, Create, TransferLeadership, Remove])
     }
 
+    /// Selects whether a process drops its pending calls and its leases together with its handles.
+    pub(super) const fn drops_futures(self) -> bool {
+        self.key() == 1
+    }
+
     /// Selects whether the guest sends an admin command to its own node or to node 0.
     pub(super) const fn targets_own_node(self) -> bool {
         self.variant() < 2
@@ -185,6 +190,9 @@ fn describe_group_call(call: GroupCall, argument: Argument, handle: &str) -> Str
         GroupCall::WrongValueType => "drop(Map::<_, bool>::builder().online_writer())".to_owned(),
         GroupCall::Host => "network.host(prefix)".to_owned(),
         GroupCall::DropHandle => format!("drop({handle})"),
+        GroupCall::DropAll if argument.drops_futures() => {
+            "drop((futures, leases, handles))".to_owned()
+        }
         GroupCall::DropAll => "drop(handles)".to_owned(),
         GroupCall::Leave => format!("{handle}.leave()"),
         GroupCall::LeaveAll => "groups.leave(group) for each of groups.joined()".to_owned(),

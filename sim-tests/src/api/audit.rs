@@ -101,13 +101,10 @@ impl Script {
             steps.iter().all(Completion::is_done)
         })
         .await;
-        self.wait(Duration::MAX / 2, is_overdue).await;
+        self.wait(Duration::MAX, is_overdue).await;
         let nodes: Vec<usize> = (0..=guest).collect();
         self.on_each(&nodes, "drop its futures", async |process| {
-            process.cancel_steps();
-            process.leases.take().iter().for_each(|lease| {
-                lease.poll();
-            });
+            process.drop_futures_and_leases();
             let is_usual = |handle: &Rc<AppHandle>| {
                 process.journal().handle(handle.index()).declaration == Declaration::Usual
             };

@@ -115,11 +115,9 @@ impl Journal {
             Method::Host => Duration::ZERO,
             Method::Transfer | Method::FutileTransfer => TRANSFER_TIMEOUT,
             Method::Inspect | Method::Admin(_) => Duration::from_secs(30),
-            Method::Write
-            | Method::Removal
-            | Method::Delete
-            | Method::TryAcquire
-            | Method::Release => 2 * timeout,
+            Method::Write | Method::Removal | Method::Delete => 2 * timeout,
+            // These calls first wait for the previous command of the session.
+            Method::TryAcquire | Method::Release => 4 * timeout,
         })
     }
 
@@ -161,10 +159,7 @@ impl Journal {
             ErrorKind::LimitExceeded if call.method == Method::Write => {
                 explained(self.setup.has_small_disks && self.map.has_large_values)
             }
-            // The guest's groups are legitimate once it has a ticket.
-            ErrorKind::LimitExceeded => {
-                explained(self.admitted.is_some_and(|at| at <= call.period.until))
-            }
+            ErrorKind::LimitExceeded => Err(()),
             _ if call.method == Method::FutileTransfer || self.follows_transfer(call) => Ok(None),
             // A durable member retains the last copy.
             ErrorKind::FailedPrecondition
@@ -276,13 +271,22 @@ impl Journal {
             .handle
             .map_or(Declaration::Usual, |it| self.handle(it).declaration);
         let is_hosted = self.process(call.process).hosts_since <= call.period.until;
-        let is_rival = |other: &HandleRecord| {
+        let is_rival = |(index, other): (usize, &HandleRecord)| {
+            // A cancelled write retains its member until it has been submitted.
+            let writes = self
+                .calls
+                .iter()
+                .filter(|it| it.handle == Some(HandleIndex(index)) && it.method == Method::Write);
+            let mut periods = writes
+                .map(|write| self.effective_period(write))
+                .chain([other.period]);
             other.process == call.process
                 && other.role != HandleRole::Client
                 && other.declaration != declaration
-                && other.period.overlaps(call.period)
+                && periods.any(|period| period.overlaps(call.period))
         };
-        (is_hosted && declaration != Declaration::Usual) || self.handles.iter().any(is_rival)
+        (is_hosted && declaration != Declaration::Usual)
+            || self.handles.iter().enumerate().any(is_rival)
     }
 }
 

@@ -6,8 +6,10 @@
 
 use super::actions::{AdminCommand, NodeAction};
 use super::context::FAILOVER;
-use super::journal::{CallRecord, CallResult, Declaration, Journal, Method, Stamp};
-use super::world::Credential;
+use super::journal::{
+    CallRecord, CallResult, Declaration, HandleRecord, HandleRole, Journal, Method, Stamp,
+};
+use super::world::{Credential, Protection};
 use crate::Excuse;
 
 pub(super) struct OpenDefect {
@@ -55,7 +57,10 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             20_000,
         ),
         world: "ignored-deletion",
-        explains: |journal, _| has_ignored_deletion(journal),
+        explains: |journal, violation| {
+            has_ignored_deletion(journal)
+                && (violation.contains("delet") || violation.contains("a new generation"))
+        },
     },
     OpenDefect {
         excuse: excuse(
@@ -64,7 +69,12 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
         ),
         world: "guest-fills-host",
         explains: |journal, violation| {
-            journal.has_guest_groups && violation.contains("joined the maximum")
+            journal.has_guest_groups
+                && journal
+                    .processes
+                    .iter()
+                    .any(|it| it.hosts_since < Stamp::NEVER)
+                && violation.contains("joined the maximum")
         },
     },
     OpenDefect {
@@ -88,11 +98,11 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "A member that leaves while it receives the only vote stops its group",
+            "`leave` can report the last durable copy although another writer is online",
             5_000,
         ),
         world: "leave-during-handover",
-        explains: |journal, violation| has_stalled_handover(journal) && is_outage(violation),
+        explains: |journal, violation| has_refused_departure(journal) && is_outage(violation),
     },
     OpenDefect {
         excuse: excuse(
@@ -112,7 +122,56 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             is_hosted && has_crashed && violation.ends_with("end the tasks of the group")
         },
     },
+    OpenDefect {
+        excuse: excuse(
+            "A cancelled open can stop a durable member that requires tickets",
+            5_000,
+        ),
+        world: "cancelled-open-stops-member",
+        explains: |journal, violation| has_cancelled_restart(journal) && is_outage(violation),
+    },
+    OpenDefect {
+        excuse: excuse(
+            "A client can report a missing ticket although its member is only unreachable",
+            5_000,
+        ),
+        world: "frozen-member-denies-client",
+        explains: |journal, violation| {
+            !journal.faults.is_empty()
+                && violation.starts_with("Open fails with PermissionDenied")
+                && violation.contains("lacks a valid ticket")
+        },
+    },
 ];
+
+/// Returns whether an open was cancelled while it replaced a member that cannot be passive.
+fn has_cancelled_restart(journal: &Journal) -> bool {
+    let members = || {
+        journal
+            .handles
+            .iter()
+            .filter(|handle| handle.role != HandleRole::Client)
+    };
+    let replaces = |new: &HandleRecord| {
+        members().any(|old| {
+            old.process == new.process
+                && old.declaration != new.declaration
+                && old.period.until < new.period.until
+        })
+    };
+    let is_cancelled = |call: &&CallRecord| {
+        matches!(call.method, Method::Open | Method::OpenOnline)
+            && call.result == CallResult::Unfinished
+    };
+    let mut cancelled = journal
+        .calls
+        .iter()
+        .filter(is_cancelled)
+        .filter_map(|call| call.handle);
+    journal.setup.is_durable
+        && journal.setup.protection == Protection::Tickets
+        && cancelled.any(|it| replaces(journal.handle(it)))
+}
 
 fn has_missed_nine_deletions(journal: &Journal) -> bool {
     // A node needs some time to reconnect, and a member with a wrong key type stops.
@@ -132,11 +191,11 @@ fn has_missed_nine_deletions(journal: &Journal) -> bool {
         })
 }
 
-/// Returns whether a member has waited in vain to leave, although a writer could have replaced it.
-fn has_stalled_handover(journal: &Journal) -> bool {
+/// Returns whether a member has failed to leave, although a writer could have replaced it.
+fn has_refused_departure(journal: &Journal) -> bool {
     journal.calls.iter().any(|call| {
         let is_last = matches!(&call.result, CallResult::Failed(it) if it.message.contains("last durable copy"));
-        is_last && call.period.length() > FAILOVER && journal.has_successor(call)
+        is_last && journal.has_successor(call)
     })
 }
 

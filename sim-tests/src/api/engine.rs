@@ -249,7 +249,7 @@ impl Script {
 
     /// Waits until `holds` returns `true`, and returns `false` if `limit` expires first.
     pub(super) async fn wait(&self, limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
-        let deadline = self.control.elapsed() + limit;
+        let deadline = self.control.elapsed().saturating_add(limit);
         let mut has_held = false;
         let is_over = || {
             let now = self.control.elapsed();

@@ -227,7 +227,10 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
             next_after_ms: is_hurried.then(|| dice.pick(&[0, 0, 0, 10, 30, 100, 700])),
         });
         if !is_hurried && dice.percent(short_lived_percent) {
-            steps.push(WorldStep::new(node, StepAction::Group(GroupCall::DropAll)));
+            steps.push(WorldStep {
+                argument: dice.below(ARGUMENTS.into()) as u8,
+                ..WorldStep::new(node, StepAction::Group(GroupCall::DropAll))
+            });
         }
     }
     steps.truncate(STEPS_MAX - 1);

@@ -43,6 +43,9 @@ impl AppProcess {
             }
             GroupCall::Host => return self.host(),
             GroupCall::DropAll => {
+                if argument.drops_futures() {
+                    self.drop_futures_and_leases();
+                }
                 self.handles.take();
                 return Ok(());
             }

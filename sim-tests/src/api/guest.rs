@@ -28,16 +28,18 @@ impl AppProcess {
             GuestCall::Operate => self.operate(argument).await,
             GuestCall::BackUp => self.back_up().await,
             GuestCall::OpenMany => {
+                self.journal().has_guest_groups = true;
                 for number in 0..LOWERED_GROUPS_MAX {
                     let builder = Map::builder(&self.network, format!("{PREFIX}{number}").as_str());
                     let builder = builder.with_config(self.config(Declaration::Usual));
                     let call = self.begin(Method::OpenUnrelated, None);
                     let map = call.end(builder.writer().await)?;
                     self.other_maps.borrow_mut().push(map);
-                    self.journal().has_guest_groups = true;
                 }
                 Ok(())
             }
+            // The guest's groups would become legitimate, and would then use up its own limit too.
+            GuestCall::ReceiveCredentials if self.journal().has_guest_groups => Ok(()),
             GuestCall::ReceiveCredentials => {
                 let mut journal = self.journal();
                 journal.admitted = Some(journal.stamp());

@@ -45,9 +45,9 @@ use self::engine::CheckedRun;
 use self::world::{Subject, World};
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
-/// The variable that names the saved world of an open defect whose seeds fail instead of being
-/// excused, so that they can be replayed and shrunk.
-const DEFECT_VARIABLE: &str = "SMALTI_DEFECT";
+/// The variable that lists the saved worlds of the open defects whose seeds fail instead of being
+/// excused, so that they can be replayed and shrunk. Commas separate the names.
+const DEFECT_VARIABLE: &str = "SMALTI_DEFECTS";
 /// The variable with the path of a saved world that every seed runs, instead of generating one.
 const WORLD_VARIABLE: &str = "SMALTI_WORLD";
 
@@ -93,6 +93,30 @@ pub static GUEST: Worlds = Worlds::new(
     "the worlds of `api` in which one node lacks a key or a ticket",
     &[WorldKind::Guest],
 );
+
+/// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
+pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
+    match mutant {
+        Mutant::ReadBeforeApplied
+        | Mutant::UnknownRejected
+        | Mutant::BatchAppliedInPart
+        | Mutant::StateNotPublished
+        | Mutant::ResumedWatchSkipsChange
+        | Mutant::WatchEndsBeforeTarget
+        | Mutant::WriteAssumedDurable
+        | Mutant::ReadyBeforeVoting
+        | Mutant::LastCopyDeleted
+        | Mutant::UsedMemberRestarted
+        | Mutant::ConflictIgnored
+        | Mutant::DeclarationIgnored
+        | Mutant::StartedWhileStopping => Some("api-collections"),
+        Mutant::SessionOutlivesTtl | Mutant::FencingTokenReused | Mutant::WaiterOvertakes => {
+            Some("api-leases")
+        }
+        Mutant::TicketNotRequired | Mutant::TombstoneEndsRegistration => Some("api-guest"),
+        _ => None,
+    }
+}
 
 impl Worlds {
     const fn new(
@@ -213,7 +237,9 @@ impl Scenario for Worlds {
                 .iter()
                 .find(|defect| (defect.explains)(&journal, violation))
         });
-        if let Some(defect) = defect.filter(|defect| defect.world != reported) {
+        if let Some(defect) =
+            defect.filter(|defect| !reported.split(',').any(|it| it == defect.world))
+        {
             outcome.coverage.reach(defect.excuse.name);
             outcome.failure = None;
         }

@@ -134,8 +134,11 @@ impl AppProcess {
         }
     }
 
-    /// Cancels all errands, except for the one that calls this method.
-    pub(super) fn cancel_steps(&self) {
+    /// Drops all leases, and cancels all errands except for the one that calls this method.
+    pub(super) fn drop_futures_and_leases(&self) {
+        for lease in self.leases.take() {
+            lease.poll();
+        }
         let current = tokio::task::id();
         let steps = self.steps.take();
         steps

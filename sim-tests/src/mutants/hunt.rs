@@ -342,6 +342,14 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     }
 }
 
+/// Returns all scenarios that must detect a mutant, including the worlds of `api`.
+fn scenarios_of(mutant: Mutant) -> Vec<&'static str> {
+    let world = None;
+    #[cfg(feature = "all-scenarios")]
+    let world = world.or(crate::api::scenario_of(mutant));
+    scenario_of(mutant).into_iter().chain(world).collect()
+}
+
 /// The result of a search from one starting seed.
 struct SearchResult {
     mutant: usize,
@@ -397,21 +405,24 @@ pub fn mutants(
     let requested: Vec<(Mutant, &str)> = all.filter(requested).collect();
     let mut selected = Vec::new();
     for (mutant, rule) in requested {
-        match chosen.or(scenario_of(mutant)) {
-            Some(scenario) if !scenarios.contains_key(scenario) => {
-                let cause = format!("{mutant:?} requires the feature all-scenarios");
-                return Ok(Err(usage_error(&cause)));
-            }
-            Some(scenario) => selected.push(SelectedMutant {
-                mutant,
-                rule,
-                scenario,
-            }),
-            None => writeln!(
+        let assigned = chosen.map_or_else(|| scenarios_of(mutant), |it| vec![it]);
+        if assigned.is_empty() {
+            writeln!(
                 out,
                 "{} is assigned to no scenario, so a script or a unit test must detect it",
                 name(mutant)
-            )?,
+            )?;
+        }
+        for scenario in assigned {
+            if !scenarios.contains_key(scenario) {
+                let cause = format!("{mutant:?} requires the feature all-scenarios");
+                return Ok(Err(usage_error(&cause)));
+            }
+            selected.push(SelectedMutant {
+                mutant,
+                rule,
+                scenario,
+            });
         }
     }
     let starts = arguments.starts.get();
