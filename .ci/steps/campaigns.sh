@@ -6,8 +6,8 @@ readonly SEEDS=0..4 SEEDS_OF_SYSTEM=0..20
 readonly SCENARIOS=(system discovery-churn overlay-churn overlay-steady clocks groups-slow-links)
 readonly RAFT_SCENARIOS=(raft-chaos raft-small)
 readonly LARGE_SCENARIOS=(overlay-scale streams-crowd groups-late-node)
-# One scenario for each level of simulation.
-readonly REPLAYED=(discovery-churn overlay-churn raft-chaos system)
+# At least one scenario for each level of simulation.
+readonly REPLAYED=(discovery-churn overlay-churn raft-chaos system api)
 
 campaign() {
     local scenario
@@ -20,6 +20,7 @@ campaign() {
     "$FAST/campaign" run raft-chaos --seeds 0..30
     # With fewer seeds, a campaign does not check its required coverage points.
     "$FAST/campaign" run raft-small --seeds 0..1000
+    "$FAST/campaign" run api --seeds 0..1500
 }
 
 # Checks that a seed gives the same run in another process, and alongside other seeds.
@@ -28,7 +29,7 @@ determinism() {
     for scenario in "${SCENARIOS[@]}"; do
         "$FAST/campaign" check-determinism "$scenario" --seeds 0..1
     done
-    for scenario in "${RAFT_SCENARIOS[@]}"; do
+    for scenario in "${RAFT_SCENARIOS[@]}" api; do
         "$FAST/campaign" check-determinism "$scenario" --seeds 0..30
     done
     same_traces "$FAST" "in another process"
@@ -124,6 +125,7 @@ long_campaign() {
     done
     "${run[@]}" raft-chaos --seeds "$(seed_range 1000)"
     "${run[@]}" raft-small --seeds "$(seed_range 5000)"
+    "${run[@]}" api --seeds "$(seed_range 10000)"
     for scenario in overlay-scale streams-crowd; do
         "${run[@]}" "$scenario" --seeds "$(seed_range 1)"
     done

@@ -22,6 +22,7 @@ jobs:
         # The time limit applies to each scenario.
         include:
           - { scenario: system, time: 60m }
+          - { scenario: api, time: 60m }
           - { scenario: raft-chaos, time: 60m }
           - { scenario: raft-small, time: 60m }
           - { scenario: all, time: 4m }

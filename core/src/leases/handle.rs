@@ -213,7 +213,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     ///
     /// # Errors
     /// Fails like [`acquire`](Self::acquire), and also if the request is not committed. A request
-    /// follows the handle's previous command, so it fails after at most two command timeouts.
+    /// follows the handle's previous command, and each of the two commands takes at most two
+    /// command timeouts.
     ///
     /// # Cancel safety
     /// If the future is dropped, the key is released.

@@ -147,7 +147,8 @@ impl<K, V> Lease<K, V> {
     /// Releases the key, and returns `false` if the lease had already been lost.
     ///
     /// This method waits until the group has applied the release. Without a quorum, it returns
-    /// after at most two command timeouts, and the release is retried in the background.
+    /// once the handle's previous command and the release have failed, each of which takes at most
+    /// two command timeouts. The release is then retried in the background.
     ///
     /// # Cancel safety
     /// The key is released even if the future is dropped.
