@@ -103,6 +103,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StaleHeartbeatAnswered
         | Mutant::RolledBackVoteCounted
         | Mutant::RolledBackAckCounted
+        | Mutant::HeartbeatCommitUnchecked
+        | Mutant::SnapshotDropsMatchingLog
         | Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
@@ -142,7 +144,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::BulkStreamOvertakes
         | Mutant::ControlStreamOvertakes
         | Mutant::LaterReadConfirmed
-        | Mutant::HeartbeatCommitUnchecked
         | Mutant::WriteProofNotRequired
         | Mutant::TicketNotRequired
         | Mutant::LeafWithoutLeader
@@ -307,8 +308,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::GenerationIgnored
         // The sans-IO campaigns damage no data of a running member.
         | Mutant::DamageNotRepaired
-        // Only about one in 1,500 runs installs a snapshot that the log continues.
-        | Mutant::SnapshotDropsMatchingLog
         // The fuzz target `catalog_merge` detects these.
         | Mutant::DigestNotCompared
         | Mutant::RunNotCompared

@@ -100,7 +100,7 @@ pub(super) fn run_cluster(
         let final_network = fault_phase(&mut sim);
         faults.extend_from_slice(sim.recorded_faults());
         final_network.map_or(Ok(()), |final_network| {
-            check_recovery(&mut sim, setup, final_network, streams, &mut measured)
+            check_recovery(&mut sim, final_network, streams, &mut measured)
         })
     });
     if faults.is_empty() {
@@ -154,14 +154,13 @@ fn inject_faults(sim: &mut RaftSim, plan: &RaftPlan, schedule: &FaultSchedule, e
 /// Ends all faults, checks that the group becomes available again, and checks the history.
 fn check_recovery(
     sim: &mut RaftSim,
-    setup: &RaftSetup,
     final_network: FinalNetwork,
     streams: &Streams,
     measured: &mut Vec<String>,
 ) -> Result<(), String> {
     let mut rng = streams.stream("settle");
     let broken = heal(sim, final_network, &mut rng);
-    let available = wait_until_settled(sim, &broken, &setup.preferences, &mut rng, measured)?;
+    let available = wait_until_settled(sim, &broken, &mut rng, measured)?;
     if broken.is_empty() && final_network != FinalNetwork::Healthy {
         sparse::check_availability(sim, &available, &mut streams.stream("sparse"))?;
     }

@@ -122,6 +122,8 @@ pub(super) struct RaftClients {
     values: u64,
     /// The time at which the clients stop.
     pub(super) until: SimTime,
+    /// The time of the latest request to transfer the leadership or to change the voters.
+    pub(super) administered_at: SimTime,
 }
 
 impl RaftClients {
@@ -151,6 +153,7 @@ impl RaftClients {
             operations: 0,
             values: 0,
             until,
+            administered_at: SimTime::ZERO,
         }
     }
 
@@ -226,6 +229,9 @@ impl RaftClients {
             submit(node, Input::Cancel(call), harness, ctx);
         }
         let is_administered = chance(&mut client.rng, workload.transfer_ppm);
+        if is_administered {
+            self.administered_at = ctx.now();
+        }
         if is_administered && !leads && configured == LeadershipPreference::Normal {
             // With a factor of 1, the preference affects leadership transfers but does not lengthen
             // the election timeout, so the time limits of the checks still hold.
@@ -358,14 +364,13 @@ impl RaftClients {
         node: NodeIndex,
         id: CallId,
         outcome: &Outcome,
-        stopped: bool,
         now: SimTime,
         coverage: &mut Coverage,
     ) {
         let client = &mut self.clients[node.0 as usize];
         client.pending.retain(|pending| *pending != id);
         let call = &mut self.calls[id.0 as usize];
-        coverage.reach(excuses::WRITES);
+        coverage.reach(excuses::REQUESTS);
         call.end = match outcome {
             Outcome::Applied(version, outputs) => {
                 let output = outputs.get(0).unwrap_or_default();
@@ -391,20 +396,12 @@ impl RaftClients {
                 coverage.reach(rare::CANCELLED);
                 CallOutcome::NotApplied
             }
-            Outcome::Rejected(_) => {
-                coverage.reach(excuses::WRITE_REJECTED);
-                CallOutcome::NotApplied
-            }
+            Outcome::Rejected(_) => CallOutcome::NotApplied,
             Outcome::Discarded { .. } => {
                 coverage.reach(rare::CALL_DISCARDED);
                 CallOutcome::Unknown
             }
-            Outcome::Unknown => {
-                if !stopped {
-                    coverage.reach(excuses::WRITE_UNKNOWN);
-                }
-                CallOutcome::Unknown
-            }
+            Outcome::Unknown => CallOutcome::Unknown,
         };
     }
 
@@ -422,17 +419,23 @@ impl RaftClients {
         if read.was_leader && !leads {
             coverage.reach(rare::READ_AFTER_LEADING);
         }
-        coverage.reach(excuses::READS);
+        coverage.reach(excuses::REQUESTS);
         read.result = Some(result(read.key));
         client.pending_reads -= 1;
     }
 
-    /// Records a failed read.
-    pub(super) fn read_failed(&mut self, node: NodeIndex, coverage: &mut Coverage) {
+    /// Records a failed read, and returns the time at which it was requested.
+    pub(super) fn read_failed(
+        &mut self,
+        node: NodeIndex,
+        id: ReadId,
+        coverage: &mut Coverage,
+    ) -> SimTime {
         let client = &mut self.clients[node.0 as usize];
         client.pending_reads -= 1;
-        coverage.reach(excuses::READS);
-        coverage.reach(excuses::READ_FAILED);
+        coverage.reach(excuses::REQUESTS);
+        coverage.reach(rare::READ_FAILED);
+        self.reads[client.reads[id.0 as usize]].called
     }
 
     /// Returns whether `node` has a pending call or read.

@@ -25,6 +25,7 @@ use smalti_sim::rng::Streams;
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};
 
+use super::causes::FailureCauses;
 use super::clients::{CallOutcome, RaftClients, RaftWorkload, WriteCall, submit};
 use super::disk::Device;
 use super::driven::MemberDriver;
@@ -103,6 +104,17 @@ pub(super) struct RaftSetup {
 }
 
 impl RaftSetup {
+    /// Returns the longest time for which a member waits before it starts an election.
+    pub(super) fn election_time(&self) -> Duration {
+        let factors = self.preferences.iter().map(|preference| match preference {
+            LeadershipPreference::Reluctant { factor } => *factor,
+            LeadershipPreference::Normal | LeadershipPreference::Observer => 1,
+            _ => unreachable!("the test must handle the new variant"),
+        });
+        let timeout = self.config.election_timeout + self.config.election_timeout_jitter;
+        timeout * factors.max().unwrap_or(1)
+    }
+
     pub(super) fn replication_limits(&self) -> ReplicationLimits {
         *self.config.clone().replication_mut()
     }
@@ -119,6 +131,7 @@ pub(super) struct RaftCluster {
     pub(super) successors: Successors,
     pub(super) coverage: Coverage,
     pub(super) moments: Moments,
+    pub(super) causes: FailureCauses,
     /// The time since which each node has been allowed to create the group.
     candidates: BTreeMap<NodeIndex, SimTime>,
     /// The nodes that have received SIGTERM since their last start.
@@ -162,6 +175,7 @@ impl RaftCluster {
             successors: Successors::default(),
             coverage: Coverage::default(),
             moments: Moments::default(),
+            causes: FailureCauses::default(),
             candidates: BTreeMap::new(),
             stopping: BTreeSet::new(),
             is_healed: false,
@@ -216,7 +230,7 @@ impl RaftCluster {
                 let agreed = self.harness.ledger.find(&version.generation);
                 let is_seen = agreed.is_some_and(|it| it.effects().contains_key(&command));
                 if !is_seen && !available.contains(&version.generation) {
-                    self.coverage.reach(excuses::WRITE_UNOBSERVED);
+                    self.coverage.reach(excuses::COPIES_LOST);
                     continue;
                 }
             }
@@ -235,7 +249,7 @@ impl RaftCluster {
                     !all_available,
                     "{call:?} was acknowledged, but no member has applied it"
                 );
-                self.coverage.reach(excuses::WRITE_UNOBSERVED);
+                self.coverage.reach(excuses::COPIES_LOST);
             }
         }
         self.harness.ledger.close();
@@ -258,6 +272,7 @@ impl RaftCluster {
 
     fn poll(&mut self, ctx: &mut RaftContext) {
         self.update_bonds(ctx);
+        self.observe_causes(ctx);
         for node in (0..self.setup.nodes).map(NodeIndex) {
             if ctx.is_up(node) {
                 self.answer_claim(node, ctx);
@@ -542,6 +557,7 @@ impl Environment<MemberDriver> for RaftCluster {
     fn start(&mut self, node: NodeIndex, boot_number: u32, ctx: &mut RaftContext) -> MemberDriver {
         let number = node.0 as usize;
         self.clients.started(node, boot_number);
+        self.causes.record_start(ctx.now());
         let registers = Registers::new(RegisterOptions {
             is_honest: true,
             is_canonical: self.setup.is_canonical,
@@ -576,11 +592,11 @@ impl Environment<MemberDriver> for RaftCluster {
             Output::Event(event) => self.handle_event(node, &event),
             Output::Ended(..) => {
                 for (call, outcome) in output.completions() {
-                    let stopped = self.node(node).is_stopped();
+                    self.check_write_failure(call, &outcome, ctx);
                     let now = ctx.now();
                     let coverage = &mut self.coverage;
                     let clients = &mut self.clients;
-                    clients.completed(node, call, &outcome, stopped, now, coverage);
+                    clients.completed(node, call, &outcome, now, coverage);
                     if let Outcome::Applied(version, _) = &outcome {
                         let ledger = &self.harness.ledger;
                         let successors = &self.successors;
@@ -590,7 +606,10 @@ impl Environment<MemberDriver> for RaftCluster {
                     }
                 }
             }
-            Output::ReadFailed(..) => self.clients.read_failed(node, &mut self.coverage),
+            Output::ReadFailed(id, error) => {
+                let called = self.clients.read_failed(node, id, &mut self.coverage);
+                self.check_read_failure(node, called, error, ctx);
+            }
             Output::Stopped(StopReason::Left) => {
                 self.devices[number].cancel_sync();
                 // As in production, a peer needs a new bond to reach the departed member. With the
@@ -633,6 +652,7 @@ impl Environment<MemberDriver> for RaftCluster {
             RaftEvent::Leave(node) => {
                 if ctx.is_up(node) {
                     self.watches[node.0 as usize].is_departing = true;
+                    self.clients.administered_at = ctx.now();
                     submit(node, Input::Leave, &mut self.harness, ctx);
                 }
             }
@@ -645,6 +665,7 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             RaftEvent::ForceRecovery(node) => {
                 if ctx.is_up(node) {
+                    self.clients.administered_at = ctx.now();
                     submit(node, Input::Recover, &mut self.harness, ctx);
                 }
             }
@@ -656,6 +677,7 @@ impl Environment<MemberDriver> for RaftCluster {
     }
 
     fn fault(&mut self, fault: &Fault, ctx: &mut RaftContext) {
+        self.causes.record_fault(ctx.now());
         let disk = |node: &NodeIndex| node.0 as usize;
         match fault {
             Fault::Crash(node) => self.crashed(*node),

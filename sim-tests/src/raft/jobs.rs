@@ -62,7 +62,9 @@ impl RaftCluster {
         let rng = &mut self.job_rng;
         let delay = if !self.is_healed && chance(rng, self.setup.jobs.stall_ppm) {
             self.coverage.reach(rare::JOB_STALLED);
-            between(rng, Duration::ZERO, 2 * self.setup.config.election_timeout)
+            let stall = between(rng, Duration::ZERO, 2 * self.setup.config.election_timeout);
+            self.causes.record_fault(ctx.now() + stall);
+            stall
         } else if matches!(job, Job::Compute(_)) {
             between(rng, Duration::ZERO, COMPUTE_MAX)
         } else {
@@ -96,6 +98,7 @@ impl RaftCluster {
         };
         let input = if fails {
             self.coverage.reach(rare::JOB_FAILED);
+            self.causes.record_fault(ctx.now());
             self.harness.fail_job(&peer, id)
         } else {
             self.harness.run_job(&peer, id)

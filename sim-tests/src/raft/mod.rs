@@ -1,6 +1,7 @@
 //! Simulates groups of sans-IO consensus state machines, and checks their safety and liveness under
 //! faults.
 
+mod causes;
 mod chaos;
 mod clients;
 mod cluster;

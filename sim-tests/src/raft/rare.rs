@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::excuses;
-use super::rules::points::{OF_RULES, SNAPSHOT_WITHIN_LOG};
+use super::rules::points::OF_RULES;
 
 pub(super) const TAIL_AT_ELECTION: &str = "a leader was elected with uncommitted entries";
 pub(super) const TRUNCATED: &str = "conflicting entries were truncated";
@@ -29,6 +29,7 @@ pub(super) const PRE_VOTE_REFUSED: &str = "a pre-vote was refused";
 pub(super) const STEPPED_DOWN: &str = "a leader stepped down within its term";
 pub(super) const TWO_LEADERS: &str = "a leader was elected while an older one still led";
 pub(super) const READ_AFTER_LEADING: &str = "a leader's read was answered after it lost leadership";
+pub(super) const READ_FAILED: &str = "a read failed";
 pub(super) const OUTPUT_LOST: &str = "a command was applied, but its output was lost";
 pub(super) const CANCELLED: &str = "a command was cancelled and never applied";
 pub(super) const CANCELLED_TOO_LATE: &str = "a command was cancelled but still applied";
@@ -59,6 +60,8 @@ pub(super) const FOLLOWED_LATE: &str =
     "a member that had not participated in a recovery switched to the recovered generation";
 pub(super) const FORK_MET: &str = "a recovered generation merged with its parent";
 pub(super) const ROLLED_BACK: &str = "a rollback removed log entries from a store";
+pub(super) const ROLLBACK_SKIPPED: &str =
+    "a rollback was skipped because it would have been unsafe";
 pub(super) const ROLLED_BACK_VOTE: &str = "a rollback lowered the term of a store";
 pub(super) const ROLLED_BACK_COUNTED: &str =
     "a member whose store had been rolled back became a voter again";
@@ -113,15 +116,14 @@ pub(super) const ALL: &[&str] = &[
     STEPPED_DOWN,
     TWO_LEADERS,
     READ_AFTER_LEADING,
-    excuses::READ_FAILED,
-    excuses::WRITE_UNKNOWN,
+    READ_FAILED,
+    excuses::SESSION_EVICTED,
     OUTPUT_LOST,
     CANCELLED,
     CANCELLED_TOO_LATE,
     DUPLICATE,
     RESENT,
-    excuses::CAUGHT_IN_CHANGE,
-    excuses::AVAILABILITY_UNCLEAR,
+    excuses::NO_MAJORITY,
     LEFT_GENERATION,
     LEFT_GROUP,
     CREATED_AGAIN,
@@ -140,7 +142,7 @@ pub(super) const ALL: &[&str] = &[
     RECOVERY_FORCED,
     FOLLOWED,
     FOLLOWED_LATE,
-    excuses::WRITES_LOST,
+    excuses::COPIES_LOST,
     FORK_MET,
     DEPARTED_RESPONDED,
     AVAILABLE_IN_SPARSE_NETWORK,
@@ -152,7 +154,6 @@ pub(super) const OF_SMALL: &[&str] = &[
     TAIL_AT_ELECTION,
     TRUNCATED,
     RESTORED,
-    SNAPSHOT_WITHIN_LOG,
     DEMOTED,
     TRANSFERRED,
     TWO_LEADERS,

@@ -136,7 +136,7 @@ impl Successors {
             let parent = ledger.find(&origin.parent);
             let acked = parent.map_or(Index::ZERO, |parent| parent.acked);
             if acked > origin.at.index {
-                coverage.reach(excuses::WRITES_LOST);
+                coverage.reach(excuses::COPIES_LOST);
             }
         }
     }
@@ -212,7 +212,7 @@ impl RecoveryPromises {
                     "{member} has promised to stop participating in {of}, but sends {:?}",
                     envelope.message
                 );
-                coverage.reach(excuses::PROMISE_REVOKED);
+                coverage.reach(excuses::UNKNOWN_VOTERS);
             }
             _ => {}
         }
@@ -270,7 +270,7 @@ pub(super) fn recovered(cluster: &mut RaftCluster, node: NodeIndex, recovered: &
             if is_over(node, parent, harness) {
                 harness.ledger.mark_ended(parent);
             } else {
-                coverage.reach(excuses::RECOVERED_WITH_UNKNOWN_VOTERS);
+                coverage.reach(excuses::UNKNOWN_VOTERS);
             }
         } else {
             coverage.reach(rare::RECOVERY_FORCED);

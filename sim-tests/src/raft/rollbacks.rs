@@ -14,7 +14,7 @@ use smalti_consensus::testing::Image;
 use smalti_sim::NodeIndex;
 
 use super::cluster::{RaftCluster, RaftContext};
-use super::{excuses, peers, rare};
+use super::{peers, rare};
 
 /// The minimum number of voters for a rollback. With only two voters, there is no quorum without
 /// the member that was rolled back.
@@ -75,15 +75,11 @@ impl RaftCluster {
         if ctx.is_up(node) || copied.boot >= ctx.boot(node) || !is_same {
             return false;
         }
-        self.coverage.reach(excuses::ROLLBACKS);
-        if copied.image.voters().min(voters) < VOTERS_MIN {
-            self.coverage.reach(excuses::ROLLBACK_WITHOUT_QUORUM);
-            return false;
-        }
+        let has_quorum = copied.image.voters().min(voters) >= VOTERS_MIN;
         let is_agreed =
             copied.was_voter.is_some() && copied.was_voter == self.is_voter_for_all(node);
-        if !is_agreed || !self.all_know_a_run_since(then.boot, node, ctx) {
-            self.coverage.reach(excuses::ROLLBACK_UNDETECTABLE);
+        if !has_quorum || !is_agreed || !self.all_know_a_run_since(then.boot, node, ctx) {
+            self.coverage.reach(rare::ROLLBACK_SKIPPED);
             return false;
         }
         if copied.image.last() < self.node(node).disk.image.last() {

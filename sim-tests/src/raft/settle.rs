@@ -233,11 +233,10 @@ fn has_committed(sim: &RaftSim, generation: &Generation) -> bool {
 pub(super) fn wait_until_settled(
     sim: &mut RaftSim,
     broken: &BTreeSet<NodeIndex>,
-    preferences: &[LeadershipPreference],
     rng: &mut ChaCha8Rng,
     measured: &mut Vec<String>,
 ) -> Result<BTreeSet<Generation>, String> {
-    let limit = limit(sim, preferences);
+    let limit = limit(sim);
     let mut converged = BTreeSet::new();
     let healed = sim.now();
     let mut live_generations = survivors(sim, broken);
@@ -253,7 +252,7 @@ pub(super) fn wait_until_settled(
                 let taken = match wait_for_write(sim, &survivor, limit, rng) {
                     Ok(taken) => taken,
                     Err(_) if is_caught_in_a_change(sim, &survivor, broken, healed) => {
-                        reach(sim, excuses::CAUGHT_IN_CHANGE);
+                        reach(sim, excuses::NO_MAJORITY);
                         continue;
                     }
                     Err(cause) => return Err(cause),
@@ -269,7 +268,7 @@ pub(super) fn wait_until_settled(
                 let is_available =
                     |survivor: &&LiveGeneration| survivor.availability == Availability::Available;
                 if !next.iter().all(|it| is_available(&it)) {
-                    reach(sim, excuses::AVAILABILITY_UNCLEAR);
+                    reach(sim, excuses::NO_MAJORITY);
                 }
                 for survivor in next.iter().filter(is_available) {
                     let result = wait_for_convergence(sim, survivor, broken, alone, limit);
@@ -279,14 +278,14 @@ pub(super) fn wait_until_settled(
                         }
                         // A voter may leave just as other voters become unreachable.
                         Err(_) if is_caught_in_a_change(sim, survivor, broken, healed) => {
-                            reach(sim, excuses::CAUGHT_IN_CHANGE);
+                            reach(sim, excuses::NO_MAJORITY);
                         }
                         // Another generation can exist for two reasons. Non-members may have
                         // created it before they discovered the surviving generation, and the two
                         // must then merge. Alternatively, an earlier recovery request may have
                         // taken effect in the meantime.
                         Err(_) if alone && has_another(sim, survivor, broken) => {
-                            reach(sim, excuses::LATE_GENERATION);
+                            reach(sim, excuses::CREATION_DISTURBED);
                             let live_generations = survivors(sim, broken);
                             let live_generations =
                                 wait_for_merge(sim, broken, live_generations, limit)?;
@@ -301,11 +300,11 @@ pub(super) fn wait_until_settled(
                 }
             }
             Availability::MajorityLost => {
-                reach(sim, excuses::MAJORITY_LOST);
+                reach(sim, excuses::NO_MAJORITY);
                 check_unavailable(sim, &survivor, limit, rng)?;
             }
             Availability::Unclear => {
-                reach(sim, excuses::AVAILABILITY_UNCLEAR);
+                reach(sim, excuses::NO_MAJORITY);
                 measured.push("the availability of a generation is unclear".to_owned());
             }
         }
@@ -414,7 +413,7 @@ fn wait_for_recovery(
         .flat_map(|survivor| survivor.members.iter().copied())
         .collect();
     if !to_recover.is_empty() {
-        reach(sim, excuses::OPERATOR_NEEDED);
+        reach(sim, excuses::NO_MAJORITY);
     }
     let deadline = sim.now() + limit;
     for node in to_recover {
@@ -547,16 +546,8 @@ fn wait_for_merge(
 }
 
 /// Returns the time limit for a write, which also applies to the convergence after it.
-pub(super) fn limit(sim: &RaftSim, preferences: &[LeadershipPreference]) -> Duration {
-    let config = sim.environment().config();
-    let factors = preferences.iter().map(|preference| match preference {
-        LeadershipPreference::Reluctant { factor } => *factor,
-        LeadershipPreference::Normal | LeadershipPreference::Observer => 1,
-        _ => unreachable!("the test must handle the new variant"),
-    });
-    let factor = factors.max().unwrap_or(1);
-    let timeout = config.election_timeout + config.election_timeout_jitter;
-    timeout * factor * TIMEOUTS
+pub(super) fn limit(sim: &RaftSim) -> Duration {
+    sim.environment().setup.election_time() * TIMEOUTS
 }
 
 /// Waits until a generation is created. Returns an empty list if no live node may create one.
@@ -580,7 +571,7 @@ fn wait_for_creation(
                 !environment.is_departing(*node) && preference != LeadershipPreference::Observer
             };
             if !live.iter().any(may_create) {
-                reach(sim, excuses::TOO_FEW_TO_CREATE);
+                reach(sim, excuses::CREATION_DISTURBED);
                 return Ok(Vec::new());
             }
             return Err(format!(
@@ -607,7 +598,6 @@ fn random_member(sim: &RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng)
 /// Submits a write on a random member.
 fn write(sim: &mut RaftSim, survivor: &LiveGeneration, rng: &mut ChaCha8Rng) -> CallId {
     let node = random_member(sim, survivor, rng);
-    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     environment
         .clients
@@ -654,7 +644,7 @@ impl Deadline {
             self.at = sim.now() + self.limit;
         }
         if (self.first_at..self.at).contains(&sim.now()) {
-            reach(sim, excuses::SLOW_COPY);
+            reach(sim, excuses::STILL_TRANSFERRING);
         }
         sim.now() >= self.at
     }
@@ -696,18 +686,15 @@ fn wait_for_write(
             }
             CallOutcome::NotApplied if lacks_voters(sim, node) => {
                 if sim.now() >= begun + limit {
-                    reach(sim, excuses::TOO_FEW_VOTERS);
+                    reach(sim, excuses::NO_MAJORITY);
                     return Ok(sim.now().since(begun));
                 }
                 deadline = Deadline::after(sim, limit);
                 call = write(sim, survivor, rng);
             }
             CallOutcome::Pending if is_in_time => {}
-            // The write can fail without a bug. Its session may have expired with all pending
-            // calls, or the group may have temporarily refused writes while it was sealed for a
-            // merge.
+            // The failure had a cause, such as a seal, or it would have failed the run.
             CallOutcome::Unknown | CallOutcome::NotApplied if is_in_time => {
-                reach(sim, excuses::REQUEST_REPEATED);
                 call = write(sim, survivor, rng);
             }
             end => {
@@ -742,7 +729,6 @@ fn wait_for_read(
             return Ok(());
         }
         if !clients.has_pending(node) {
-            reach(sim, excuses::REQUEST_REPEATED);
             read = request_read(sim, node);
         }
     }
@@ -787,7 +773,7 @@ fn wait_for_convergence(
             let is_leaving =
                 |node: &NodeIndex| environment.is_departing(*node) && !broken.contains(node);
             if environment.live(sim.context()).iter().any(is_leaving) {
-                reach(sim, excuses::STILL_LEAVING);
+                reach(sim, excuses::STILL_TRANSFERRING);
             }
             return Ok(());
         };

@@ -116,15 +116,14 @@ pub(super) fn check_availability(
     let can_elect_leader =
         |sim: &RaftSim| (0..nodes).any(|node| can_be_elected(sim, NodeIndex(node), &pairs));
     if !can_elect_leader(sim) {
-        reach(sim, excuses::NOT_ELECTABLE);
+        reach(sim, excuses::NO_MAJORITY);
         return Ok(());
     }
     for (one, other) in &pairs {
         sim.apply(Fault::Partition(vec![*one], vec![*other]));
     }
-    let environment = sim.environment();
-    let idle_timeout = environment.setup.bonds.idle_timeout;
-    let limit = limit(sim, &environment.setup.preferences);
+    let idle_timeout = sim.environment().setup.bonds.idle_timeout;
+    let limit = limit(sim);
     let shape = if is_ring { "ring" } else { "bridge" };
     let index = format!("in a {shape} of {order:?}");
     // Until the idle timeout, some nodes still consider themselves connected.
@@ -132,7 +131,7 @@ pub(super) fn check_availability(
     // A configuration change may have been in progress when the links failed, so the new voters may
     // be unable to reach each other.
     if !can_elect_leader(sim) {
-        reach(sim, excuses::NOT_ELECTABLE);
+        reach(sim, excuses::NO_MAJORITY);
         sim.apply(Fault::RepairAll);
         sim.run_until(sim.now() + limit);
         return Ok(());
@@ -289,10 +288,8 @@ fn check_write_and_read(
         }
         let has_open = clients.has_pending(node);
         if matches!(end, CallOutcome::Unknown | CallOutcome::NotApplied) {
-            reach(sim, excuses::REQUEST_REPEATED);
             call = write(sim, node);
         } else if !is_read && !has_open {
-            reach(sim, excuses::REQUEST_REPEATED);
             read = request_read(sim, node);
         }
         sim.run_until(sim.now() + POLL_INTERVAL);
@@ -300,7 +297,6 @@ fn check_write_and_read(
 }
 
 fn write(sim: &mut RaftSim, node: NodeIndex) -> CallId {
-    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     environment
         .clients
@@ -309,7 +305,6 @@ fn write(sim: &mut RaftSim, node: NodeIndex) -> CallId {
 
 /// Requests a linearizable read, and returns its index in the history.
 pub(super) fn request_read(sim: &mut RaftSim, node: NodeIndex) -> usize {
-    reach(sim, excuses::FINAL_REQUESTS);
     let (environment, ctx) = sim.environment_mut();
     let RaftCluster {
         clients, harness, ..

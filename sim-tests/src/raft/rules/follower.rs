@@ -72,6 +72,12 @@ impl FollowerRules {
                 commit,
             } => {
                 reached.add_if(commit.index > before.commit, points::HEARTBEAT_COMMITS);
+                let could_commit = commit.index.min(before.last.index) > before.commit;
+                let is_lost = machine.term_at(commit.index) != Some(commit.term);
+                reached.add_if(
+                    *term >= before.term && could_commit && is_lost,
+                    points::HEARTBEAT_UNMATCHED,
+                );
                 report(*commit);
                 self.follow(now, leader, *term, *round);
             }

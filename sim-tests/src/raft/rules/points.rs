@@ -34,8 +34,10 @@ points! {
     APPEND_ENDS_EARLY: "an append repeated entries, and ended before the follower's log",
     COMMIT_BEYOND_MATCH: "a leader's commit index covered entries that a follower had not matched",
     HEARTBEAT_COMMITS: "a heartbeat announced a new commit index",
+    HEARTBEAT_UNMATCHED: "a heartbeat announced a committed entry that the follower had lost",
     UNCOMMITTED_REQUESTED: "a member was asked for entries that it had not committed",
     CONFIGURATION_TRUNCATED: "a truncation reverted a configuration",
+    SNAPSHOT_WITHIN_LOG: "a member installed a snapshot that its log continued",
 
     STALE_REPLY: "a leader received a reply of an earlier term",
     OLD_ENTRY_ON_QUORUM: "a quorum had an uncommitted entry of an earlier term",
@@ -55,10 +57,6 @@ points! {
     READ_AFTER_REQUEST: "a read index arrived for a request that predated a waiting read",
     READ_INDEX_AHEAD: "a read index exceeded the reader's commit index",
 }
-
-/// About one seed in 1,500 reaches this point, so it is not required.
-pub(in crate::raft) const SNAPSHOT_WITHIN_LOG: &str =
-    "a member installed a snapshot that its log continued";
 
 /// The points that one run of a node has reached.
 #[derive(Default)]

@@ -30,6 +30,11 @@ const DETECTED: &[(Mutant, &str)] = &[
     (AckBeforeFsync, "before the entry and the term are durable"),
     (CommitBeyondAppend, "no member has reported that entry"),
     (MatchingEntriesTruncated, "although no entry conflicts"),
+    (
+        HeartbeatCommitUnchecked,
+        "no member has reported that entry",
+    ),
+    (SnapshotDropsMatchingLog, "although no entry conflicts"),
     (UncommittedServed, "serves entry"),
     (JointConfigurationSkipped, "joint consensus: n"),
     (StaleAckCounted, "the replies that count in term"),

@@ -236,6 +236,7 @@ impl SchedulePlayer<'_> {
     fn administer(&mut self, input: Input) {
         let leader = self.leader();
         let (environment, ctx) = self.sim.environment_mut();
+        environment.clients.administered_at = ctx.now();
         submit(leader, input, &mut environment.harness, ctx);
     }
 

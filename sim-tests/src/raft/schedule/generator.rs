@@ -21,6 +21,10 @@ use crate::raft::moments::Moment;
 const INSTANT: RangeInclusive<u8> = 0..=96;
 /// The spans from 1/32 to one election timeout, which last a few round trips.
 const SHORT: RangeInclusive<u8> = 112..=192;
+/// The spans from 1/32 to 1/16 of an election timeout, which outlast the batching of inputs.
+const BRIEF: RangeInclusive<u8> = 112..=128;
+/// The spans from 1/4 to 1/2 of an election timeout, which let a write commit.
+const MEDIUM: RangeInclusive<u8> = 160..=176;
 /// The spans from one to six election timeouts, which usually outlast an election.
 const LONG: RangeInclusive<u8> = 192..=232;
 /// The spans from four to sixteen election timeouts, after which a voter is usually replaced.
@@ -74,6 +78,10 @@ pub(super) fn generate(seed: u64) -> Vec<RaftAction> {
             Theme::Merge => generator.merge(),
             Theme::Recovery => generator.recovery(),
             Theme::Rollback => generator.rollback(),
+            Theme::Restart => {
+                generator.restarts();
+                break;
+            }
         }
         // Rounds of other themes combine the features.
         match generator.rng.random_range(0..16) {
@@ -279,6 +287,60 @@ impl ScheduleGenerator {
         self.push(trigger, Repair, Leader, SHORT);
     }
 
+    /// Restarts several followers. The rollback comes last, because it limits the restarts.
+    fn restarts(&mut self) {
+        for _ in 0..self.rng.random_range(2..=4) {
+            self.snapshot_within_log();
+        }
+        self.heartbeat_after_rollback();
+    }
+
+    /// Crashes a follower that has uncommitted entries, and lets it fall far behind a new leader.
+    /// The follower then fetches a snapshot, which may end among those entries.
+    fn snapshot_within_log(&mut self) {
+        let trigger = self.elapsed(MEDIUM);
+        self.push(trigger, Write, Leader, SHORT);
+        let trigger = self.elapsed(MEDIUM);
+        self.push(trigger, DropIncoming, Leader, MEDIUM);
+        // Simultaneous writes would share one entry.
+        for _ in 0..4 {
+            let trigger = self.elapsed(BRIEF);
+            self.push(trigger, Write, Leader, SHORT);
+        }
+        let trigger = self.elapsed(BRIEF);
+        self.push(trigger, Crash, Follower(0), VERY_LONG);
+        for _ in 0..2 {
+            let trigger = self.elapsed(MEDIUM);
+            self.push(trigger, Write, Leader, SHORT);
+        }
+        // The current leader would probe an entry that the follower has.
+        self.push(NOW, Transfer, Follower(1), SHORT);
+        let trigger = self.after(&[Moment::Election]);
+        self.push(trigger, Read, Leader, SHORT);
+        let trigger = self.elapsed(MEDIUM);
+        self.push(trigger, Repair, Leader, SHORT);
+    }
+
+    /// Rolls a follower back while heartbeats for the entries that it loses are in flight.
+    fn heartbeat_after_rollback(&mut self) {
+        let follower = self.follower();
+        let trigger = self.elapsed(LONG);
+        self.push(trigger, CopyStore, follower, INSTANT);
+        let trigger = self.elapsed(MEDIUM);
+        self.push(trigger, Write, Leader, SHORT);
+        // The leader sends separate heartbeats once the follower has stopped responding.
+        let trigger = self.elapsed(MEDIUM);
+        self.longest_delay(trigger, DelayIncoming, follower);
+        let trigger = self.elapsed(*LONG.start()..=*LONG.start() + 16);
+        self.push(trigger, Repair, Leader, SHORT);
+        self.push(NOW, RollBack, Subject, INSTANT);
+        // The follower bonds promptly, but cannot catch up before the heartbeats have arrived.
+        self.push(NOW, Repair, Subject, SHORT);
+        self.longest_delay(NOW, DelayOutgoing, Subject);
+        let trigger = self.elapsed(LONG);
+        self.request(trigger, Subject);
+    }
+
     // ---- Single actions ----
 
     /// Injects a fault after one of the moments, usually on its subject or on the leader.
@@ -310,6 +372,17 @@ impl ScheduleGenerator {
     fn outage(&mut self, trigger: Trigger, target: ActionTarget, lasts: RangeInclusive<u8>) {
         let kind = pick(&mut self.rng, &self.outages);
         self.push(trigger, kind, target, lasts);
+    }
+
+    /// Delays messages by two election timeouts.
+    fn longest_delay(&mut self, trigger: Trigger, kind: ActionKind, target: ActionTarget) {
+        self.actions.push(RaftAction {
+            trigger,
+            kind,
+            target,
+            lasts: Span(self.rng.random_range(VERY_LONG)),
+            level: 7,
+        });
     }
 
     fn request(&mut self, trigger: Trigger, target: ActionTarget) {

@@ -15,6 +15,7 @@ use crate::raft::chaos::FinalNetwork;
 use crate::raft::clients::RaftWorkload;
 use crate::raft::cluster::RaftSetup;
 use crate::raft::jobs::JobSettings;
+use crate::raft::network::DeliveryMode;
 use crate::raft::plan::{generate_bonds, generate_config, generate_workload, healthy_links};
 
 /// The maximum number of operations of all `Load` actions together.
@@ -35,12 +36,15 @@ pub(super) enum Theme {
     Recovery,
     /// A member restarts from an old copy of its store.
     Rollback,
+    /// A durable follower restarts without knowing which of its entries are committed.
+    Restart,
 }
 
 impl Theme {
     pub(super) fn of_seed(seed: u64) -> Self {
         match below(&mut Streams::new(seed).stream("theme"), 100) {
-            0..46 => Self::LeaderStorm,
+            0..3 => Self::Restart,
+            3..46 => Self::LeaderStorm,
             46..54 => Self::Swarm,
             54..63 => Self::Membership,
             63..73 => Self::CatchUp,
@@ -86,6 +90,7 @@ impl ScheduleSetup {
         let voters = options.nodes.unwrap_or(voters);
         let learners = match theme {
             Theme::Membership => pick(rng, &[0, 1, 2, 2]),
+            Theme::Restart => 0,
             _ => pick(rng, &[0, 0, 0, 1, 2]),
         };
         let nodes = voters + learners;
@@ -95,7 +100,9 @@ impl ScheduleSetup {
             (Theme::Merge, _) => {
                 InitialState::Separated(1 + below(rng, u64::from(nodes) - 1) as u32)
             }
-            (Theme::Rollback | Theme::Recovery, _) | (_, 2..) => InitialState::Formed,
+            (Theme::Rollback | Theme::Recovery | Theme::Restart, _) | (_, 2..) => {
+                InitialState::Formed
+            }
             (_, 1) => InitialState::Alone,
             (_, 0) => InitialState::Starting,
         };
@@ -103,10 +110,15 @@ impl ScheduleSetup {
         if learners > 0 && chance(rng, 200_000) {
             preferences[voters as usize] = LeadershipPreference::Observer;
         }
+        let mut bonds = generate_bonds(rng, &config);
+        if theme == Theme::Restart {
+            // A stream delivers no message of the previous bond.
+            bonds.delivery = DeliveryMode::Datagrams;
+        }
         let cluster = RaftSetup {
             nodes,
             preferences,
-            bonds: generate_bonds(rng, &config),
+            bonds,
             workload: RaftWorkload {
                 operations_max: OPERATIONS_MAX,
                 ..generate_workload(rng, nodes)
@@ -165,7 +177,7 @@ fn config_for(theme: Theme, voters: u32, rng: &mut ChaCha8Rng) -> Config {
     let mut config = generate_config(rng, voters);
     let durable_ppm = match theme {
         Theme::Recovery => 0,
-        Theme::Rollback => MILLION,
+        Theme::Rollback | Theme::Restart => MILLION,
         _ => 700_000,
     };
     config.storage = if chance(rng, durable_ppm) {
@@ -176,6 +188,12 @@ fn config_for(theme: Theme, voters: u32, rng: &mut ChaCha8Rng) -> Config {
     if chance(rng, 400_000) || (theme == Theme::CatchUp && chance(rng, 500_000)) {
         config.snapshot_interval = 1 + below(rng, 8);
         *config.log_window_mut() = below(rng, config.snapshot_interval * 2);
+    }
+    if theme == Theme::Restart {
+        // A member must be able to fall far behind between two snapshots.
+        config.snapshot_interval = 8 + below(rng, 3);
+        *config.log_window_mut() = 0;
+        config.replication_mut().catch_up_entries = 2;
     }
     if theme == Theme::Recovery && chance(rng, 500_000) {
         // A recovery without proof can then start before a recovery with proof has completed.

@@ -1,0 +1,194 @@
+//! Checks that each failed request has a cause in the schedule that explains its error.
+
+use smalti_consensus::testing::Majorities;
+use smalti_consensus::{
+    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection,
+};
+use smalti_core::internal::InternalSettings;
+use smalti_sim::NodeIndex;
+use smalti_sim::faults::LinkFaults;
+use smalti_sim::time::SimTime;
+
+use super::cluster::{RaftCluster, RaftContext};
+use super::{excuses, peers};
+
+/// The number of elections for which a disturbance explains failures after it has ended.
+const ELECTIONS: u32 = 3;
+
+/// The events of a run that can make requests fail.
+#[derive(Default)]
+pub(super) struct FailureCauses {
+    /// The latest time at which a fault was in effect.
+    fault_at: SimTime,
+    /// The number of starts of all nodes.
+    starts: u32,
+}
+
+impl FailureCauses {
+    /// Records that a fault is in effect at `at`, which may be in the future.
+    pub(super) fn record_fault(&mut self, at: SimTime) {
+        self.fault_at = self.fault_at.max(at);
+    }
+
+    pub(super) fn record_start(&mut self, now: SimTime) {
+        self.starts += 1;
+        self.record_fault(now);
+    }
+}
+
+impl RaftCluster {
+    /// Records whether a fault is still in effect, or has left the group unable to serve requests.
+    pub(super) fn observe_causes(&mut self, ctx: &mut RaftContext) {
+        let mut nodes = (0..ctx.nodes_count()).map(NodeIndex);
+        let is_faulty = nodes.any(|node| {
+            !self.node(node).has_left()
+                && (self.is_impaired(node, ctx) || !self.has_open_majority(node, ctx))
+        });
+        if is_faulty {
+            self.causes.record_fault(ctx.now());
+        }
+    }
+
+    /// Checks that the outcome of a write is a success, or has a cause.
+    pub(super) fn check_write_failure(
+        &mut self,
+        id: CallId,
+        outcome: &Outcome,
+        ctx: &mut RaftContext,
+    ) {
+        let call = self.clients.calls[id.0 as usize];
+        let node = call.node;
+        let has_cause = match outcome {
+            Outcome::Applied(..) | Outcome::OutputLost { .. } | Outcome::Cancelled => return,
+            Outcome::Rejected(Rejection::Stopped) => self.must_stop(node),
+            Outcome::Unknown if self.node(node).is_stopped() => self.must_stop(node),
+            Outcome::Unknown if self.evicts_sessions() => {
+                return self.coverage.reach(excuses::SESSION_EVICTED);
+            }
+            // A member that catches up from a snapshot may miss the outcome of a command.
+            Outcome::Unknown | Outcome::Rejected(Rejection::Busy { .. }) => {
+                self.was_disturbed(call.called, ctx)
+            }
+            Outcome::Rejected(Rejection::NotEnoughVoters) => {
+                let min_voters = self.config().min_voters;
+                let is_short = self.count_eligible(ctx) < min_voters as usize;
+                min_voters > 1 && (is_short || self.was_disturbed(call.called, ctx))
+            }
+            Outcome::Rejected(Rejection::Conflict(_)) | Outcome::Discarded { .. } => {
+                self.has_several_generations() && self.was_disturbed(call.called, ctx)
+            }
+            Outcome::Rejected(_) => false,
+        };
+        assert!(
+            has_cause,
+            "a write of {node} at {} ends with {outcome:?} without a cause; the last fault was in \
+             effect at {}",
+            call.called, self.causes.fault_at
+        );
+        self.coverage.reach(excuses::REQUEST_DISTURBED);
+    }
+
+    /// Checks that the failure of a read, which was requested at `called`, has a cause.
+    pub(super) fn check_read_failure(
+        &mut self,
+        node: NodeIndex,
+        called: SimTime,
+        error: ReadError,
+        ctx: &mut RaftContext,
+    ) {
+        let has_cause = match error {
+            ReadError::Stopped => self.must_stop(node),
+            ReadError::TimedOut | ReadError::Lagging => {
+                // The margin covers the drift of the node's clock.
+                let has_waited = ctx.now().since(called) >= self.config().query_timeout * 9 / 10;
+                has_waited && self.was_disturbed(called, ctx)
+            }
+            ReadError::Conflict(_) | ReadError::Discarded => {
+                self.has_several_generations() && self.was_disturbed(called, ctx)
+            }
+            ReadError::Busy => false,
+        };
+        assert!(
+            has_cause,
+            "a read of {node} at {called} fails with {error:?} without a cause; the last fault was \
+             in effect at {}",
+            self.causes.fault_at
+        );
+        self.coverage.reach(excuses::REQUEST_DISTURBED);
+    }
+
+    /// Returns whether there has been a fault or an operator's action since shortly before `called`.
+    fn was_disturbed(&mut self, called: SimTime, ctx: &mut RaftContext) -> bool {
+        self.observe_causes(ctx);
+        let disturbed_at = self.causes.fault_at.max(self.clients.administered_at);
+        called <= disturbed_at + self.setup.election_time() * ELECTIONS
+    }
+
+    /// Returns whether the node was asked to stop in its current run, or its disk has failed.
+    fn must_stop(&self, node: NodeIndex) -> bool {
+        let device = &self.devices[node.0 as usize];
+        self.is_leaving(node)
+            || self.stopping.contains(&node)
+            || self.node(node).disk.has_failed()
+            || device.is_full
+    }
+
+    /// Returns whether the run can have opened more sessions than its lowered limit permits.
+    fn evicts_sessions(&self) -> bool {
+        self.causes.starts > *self.config().clone().sessions_max_mut()
+    }
+
+    fn has_several_generations(&self) -> bool {
+        self.harness.ledger.generations().count() > 1
+    }
+
+    /// Returns the number of running nodes that may be voters.
+    fn count_eligible(&self, ctx: &RaftContext) -> usize {
+        let is_eligible = |node: &&NodeIndex| {
+            let preference = self.setup.preferences[node.0 as usize];
+            !self.is_departing(**node) && preference != LeadershipPreference::Observer
+        };
+        self.live(ctx).iter().filter(is_eligible).count()
+    }
+
+    /// Returns whether a fault affects the node, its disk or its outgoing links.
+    fn is_impaired(&self, node: NodeIndex, ctx: &mut RaftContext) -> bool {
+        let mut others = (0..ctx.nodes_count())
+            .map(NodeIndex)
+            .filter(|it| *it != node);
+        !ctx.is_up(node)
+            || ctx.is_paused(node)
+            || self.node(node).is_stopped()
+            || self.stopping.contains(&node)
+            || self.devices[node.0 as usize].slowdown > 1
+            || others.any(|other| {
+                let faults = ctx.faults();
+                faults.is_partitioned(node, other) || !self.is_timely(faults.links(node, other))
+            })
+    }
+
+    /// Returns whether a link delivers every message, and lets a follower's read complete in time.
+    /// That requires two round trips, and a sync on each of two members.
+    fn is_timely(&self, links: LinkFaults) -> bool {
+        let is_reliable = links.loss_ppm == 0 && links.corrupt_ppm == 0 && links.reorder_ppm == 0;
+        let slowest = links.latency.max * 4 + self.setup.disk.1 * 2;
+        is_reliable && slowest < self.config().query_timeout
+    }
+
+    /// Returns whether the node is in an open generation of which a majority of the voters runs.
+    /// That is not yet the case during the creation, a merge or a recovery.
+    fn has_open_majority(&self, node: NodeIndex, ctx: &RaftContext) -> bool {
+        let seen = &self.node(node).seen;
+        let is_running = |voter: &Member| {
+            let host = peers::node(&voter.peer);
+            let other = self.node(host);
+            ctx.is_up(host)
+                && !other.is_stopped()
+                && other.seen.me == Some(*voter)
+                && other.seen.generation == seen.generation
+        };
+        seen.generation.is_some()
+            && seen.phase == GenerationPhase::Open
+            && Majorities::of(&seen.configuration, is_running).is_quorum()
+    }
+}
