@@ -2,7 +2,7 @@
 
 use smalti_consensus::testing::Majorities;
 use smalti_consensus::{
-    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection,
+    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection, Storage,
 };
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
@@ -12,8 +12,8 @@ use smalti_sim::time::SimTime;
 use super::cluster::{RaftCluster, RaftContext};
 use super::{excuses, peers};
 
-/// The number of elections for which a disturbance explains failures after it has ended.
-const ELECTIONS: u32 = 3;
+/// The number of election timeouts for which a cause explains failures after it has ended.
+const ELECTIONS: u32 = 2;
 
 /// The events of a run that can make requests fail.
 #[derive(Default)]
@@ -22,6 +22,8 @@ pub(super) struct FailureCauses {
     fault_at: SimTime,
     /// The number of starts of all nodes.
     starts: u32,
+    /// Whether an operator has requested a recovery.
+    pub(super) is_recovery_requested: bool,
 }
 
 impl FailureCauses {
@@ -65,9 +67,14 @@ impl RaftCluster {
             Outcome::Unknown if self.evicts_sessions() => {
                 return self.coverage.reach(excuses::SESSION_EVICTED);
             }
-            // A member that catches up from a snapshot may miss the outcome of a command.
-            Outcome::Unknown | Outcome::Rejected(Rejection::Busy { .. }) => {
-                self.was_disturbed(call.called, ctx)
+            // A recovery or a rollback ends sessions. A member that catches up from a snapshot may
+            // miss whether a command or its withdrawal was applied.
+            Outcome::Unknown => {
+                let me = self.node(node).seen.me;
+                let is_rolled_back = me.is_some_and(|me| self.harness.ledger.was_rolled_back(&me));
+                let is_withdrawn = call.is_cancelled || self.config().min_voters > 1;
+                (self.may_switch_generation() || is_rolled_back || is_withdrawn)
+                    && self.was_disturbed(call.called, ctx)
             }
             Outcome::Rejected(Rejection::NotEnoughVoters) => {
                 let min_voters = self.config().min_voters;
@@ -117,14 +124,14 @@ impl RaftCluster {
         self.coverage.reach(excuses::REQUEST_DISTURBED);
     }
 
-    /// Returns whether there has been a fault or an operator's action since shortly before `called`.
+    /// Returns whether a fault or an operator's action has occurred since just before `called`.
     fn was_disturbed(&mut self, called: SimTime, ctx: &mut RaftContext) -> bool {
         self.observe_causes(ctx);
         let disturbed_at = self.causes.fault_at.max(self.clients.administered_at);
         called <= disturbed_at + self.setup.election_time() * ELECTIONS
     }
 
-    /// Returns whether the node was asked to stop in its current run, or its disk has failed.
+    /// Returns whether the node was asked to stop, or its disk has failed.
     fn must_stop(&self, node: NodeIndex) -> bool {
         let device = &self.devices[node.0 as usize];
         self.is_leaving(node)
@@ -138,12 +145,20 @@ impl RaftCluster {
         self.causes.starts > *self.config().clone().sessions_max_mut()
     }
 
+    /// Returns whether a second generation exists, or may be created by a recovery in this step.
+    fn may_switch_generation(&self) -> bool {
+        self.has_several_generations()
+            || self.causes.is_recovery_requested
+            || self.config().storage == Storage::InMemory
+            || self.config().recover_after.is_some()
+    }
+
     fn has_several_generations(&self) -> bool {
         self.harness.ledger.generations().count() > 1
     }
 
-    /// Returns the number of running nodes that may be voters.
-    fn count_eligible(&self, ctx: &RaftContext) -> usize {
+    /// Returns the number of running nodes that may be voters, and are not leaving.
+    pub(super) fn count_eligible(&self, ctx: &RaftContext) -> usize {
         let is_eligible = |node: &&NodeIndex| {
             let preference = self.setup.preferences[node.0 as usize];
             !self.is_departing(**node) && preference != LeadershipPreference::Observer

@@ -208,7 +208,7 @@ impl RaftCluster {
         self.harness.ledger.is_leaving(&peers::peer(node))
     }
 
-    /// Returns whether the current run of a node was asked to leave.
+    /// Returns whether the current run of a node was asked to leave, and has not refused.
     pub(super) fn is_departing(&self, node: NodeIndex) -> bool {
         self.watches[node.0 as usize].is_departing
     }
@@ -306,8 +306,14 @@ impl RaftCluster {
             && self.watches[node.0 as usize].reports_permanent_loss
             && !self.node(node).is_stopped()
         {
-            submit(node, Input::Recover, &mut self.harness, ctx);
+            self.request_recovery(node, ctx);
         }
+    }
+
+    fn request_recovery(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
+        self.clients.administered_at = ctx.now();
+        self.causes.is_recovery_requested = true;
+        submit(node, Input::Recover, &mut self.harness, ctx);
     }
 
     /// Simulates an operator who resolves a conflict. The operator chooses each of the two
@@ -493,6 +499,7 @@ impl RaftCluster {
                     self.coverage.reach(rare::VOTE_TRANSFERRED);
                 }
             }
+            Event::LeaveRefused(_) => self.watches[node.0 as usize].is_departing = false,
             Event::LeftGeneration(_) => self.coverage.reach(rare::LEFT_GENERATION),
             Event::Discarded(event) => self.discarded(event),
             Event::QuorumLost(_) => self.coverage.reach(rare::QUORUM_LOST),
@@ -665,8 +672,7 @@ impl Environment<MemberDriver> for RaftCluster {
             }
             RaftEvent::ForceRecovery(node) => {
                 if ctx.is_up(node) {
-                    self.clients.administered_at = ctx.now();
-                    submit(node, Input::Recover, &mut self.harness, ctx);
+                    self.request_recovery(node, ctx);
                 }
             }
             RaftEvent::Poll => {

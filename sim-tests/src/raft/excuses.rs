@@ -25,14 +25,14 @@ macro_rules! excuses {
 
 excuses! {
     REQUEST_DISTURBED: "a request failed after a fault or an operator's action",
-        "assumption 2, and query_timeout for reads", Some(REQUESTS), 300_000;
+        "assumption 2, until two election timeouts later", Some(REQUESTS), 300_000;
     SESSION_EVICTED: "the eviction of a session left the outcome of a write unknown",
-        "assumption 1, the limit of sessions covers all members", Some(REQUESTS), 100_000;
+        "the size of the session table, which the run has lowered", Some(REQUESTS), 100_000;
     LEADER_UNREACHABLE: "a node served no requests without a link to the leader",
         "assumption 2, progress requires timely messages", Some(SPARSE_CHECKS), 450_000;
-    STILL_TRANSFERRING: "a member was still copying events or leaving at a time limit",
-        "assumption 2, progress requires timely messages", None, 30_000;
-    NO_MAJORITY: "a group that may have lacked the required voters did not have to be available",
+    SLOW_COPY: "a member exceeded a time limit while it kept copying events",
+        "assumption 2, progress requires timely messages", None, 20_000;
+    NO_MAJORITY: "a group that may have lacked voters did not have to make progress",
         "assumption 3, availability requires a majority", None, 80_000;
     COPIES_LOST: "an acknowledged write was lost with its copies",
         "assumption 4, durability requires a majority of the copies", None, 150_000;

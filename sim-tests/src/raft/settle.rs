@@ -644,7 +644,7 @@ impl Deadline {
             self.at = sim.now() + self.limit;
         }
         if (self.first_at..self.at).contains(&sim.now()) {
-            reach(sim, excuses::STILL_TRANSFERRING);
+            reach(sim, excuses::SLOW_COPY);
         }
         sim.now() >= self.at
     }
@@ -757,8 +757,8 @@ fn check_unavailable(
     }
 }
 
-/// Checks that all members reach the same state within the limit, with no pending calls and no
-/// change of the voters in progress.
+/// Checks that all members reach the same state within the limit, with no pending calls, and no
+/// departure or change of the voters in progress.
 fn wait_for_convergence(
     sim: &mut RaftSim,
     survivor: &LiveGeneration,
@@ -768,14 +768,19 @@ fn wait_for_convergence(
 ) -> Result<(), String> {
     let mut deadline = Deadline::after(sim, limit);
     loop {
-        let Some(cause) = divergence(sim, survivor, broken, alone) else {
-            let environment = sim.environment();
-            let is_leaving =
-                |node: &NodeIndex| environment.is_departing(*node) && !broken.contains(node);
-            if environment.live(sim.context()).iter().any(is_leaving) {
-                reach(sim, excuses::STILL_TRANSFERRING);
+        let environment = sim.environment();
+        let mut live = environment.live(sim.context()).into_iter();
+        let leaver = live.find(|node| environment.is_departing(*node) && !broken.contains(node));
+        // A member waits with its departure until the others have a majority without it.
+        let may_leave = alone && broken.is_empty() && environment.count_eligible(sim.context()) > 0;
+        let cause = match (divergence(sim, survivor, broken, alone), leaver) {
+            (Some(cause), _) => cause,
+            (None, Some(leaver)) if may_leave => format!("{leaver} is still leaving"),
+            (None, Some(_)) => {
+                reach(sim, excuses::NO_MAJORITY);
+                return Ok(());
             }
-            return Ok(());
+            (None, None) => return Ok(()),
         };
         if deadline.has_passed(sim) {
             let states = describe(sim);

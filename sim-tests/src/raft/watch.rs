@@ -23,7 +23,7 @@ pub(super) struct Watch {
     pub(super) last_runs: LastRuns,
     /// The number of coverage points of the rules that have been reported.
     rule_points: usize,
-    /// Whether the member was asked to leave in this run. A restart cancels that request.
+    /// Whether the member was asked to leave in this run. A restart or a refusal ends that.
     pub(super) is_departing: bool,
     /// The term in which a leader asked the member to start an election immediately.
     pub(super) transfer_term: Option<Term>,
