@@ -177,8 +177,13 @@ impl RaftCluster {
             || self.stopping.contains(&node)
             || self.devices[node.0 as usize].slowdown > 1
             || others.any(|other| {
+                // After a fault, a new bond can require the timeout of an earlier handshake.
+                let lacks_bond =
+                    !self.network.is_bonded(node, other) && !self.node(other).has_left();
                 let faults = ctx.faults();
-                faults.is_partitioned(node, other) || !self.is_timely(faults.links(node, other))
+                lacks_bond
+                    || faults.is_partitioned(node, other)
+                    || !self.is_timely(faults.links(node, other))
             })
     }
 

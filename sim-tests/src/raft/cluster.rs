@@ -123,7 +123,7 @@ impl RaftSetup {
 /// The environment.
 pub(super) struct RaftCluster {
     pub(super) setup: RaftSetup,
-    network: BondedNetwork,
+    pub(super) network: BondedNetwork,
     pub(super) devices: Vec<Device>,
     pub(super) watches: Vec<Watch>,
     pub(super) clients: RaftClients,
