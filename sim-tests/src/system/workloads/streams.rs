@@ -60,6 +60,10 @@ impl StreamWorkload {
         let producer = builder.build()?;
         let process = run.unique();
         let mut number = 0;
+        // The first `send` can wait, and the checks must not await the previous process meanwhile.
+        self.sent
+            .borrow_mut()
+            .insert(host.to_owned(), (process, number));
         while phase() < Phase::Check {
             for _ in 0..=run.roll(4) {
                 producer
