@@ -20,3 +20,11 @@ pub use crate::{
     shrink::search::ShrunkRun,
     stopwatch::Stopwatch,
 };
+
+/// Lets the run continue and end without `replica`, whose fault is never repaired.
+///
+/// The orchestrator no longer lists or awaits the replica. In contrast to a scale-down, the process
+/// is not stopped, and the DNS record remains.
+pub fn abandon_replica(orchestrator: &crate::Orchestrator, replica: &str) {
+    orchestrator.abandon(replica);
+}

@@ -16,7 +16,7 @@ use super::SECOND;
 /// The lifetime of a ticket, which is so short that tickets expire during long faults.
 const TICKET_LIFETIME: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Access {
     has_write_key: bool,
     /// The clock skew that the validators tolerate, or `None` if no ticket is required.

@@ -19,6 +19,8 @@ use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, operation_enabled, phase, reached, sleep,
 };
 
+use super::dynamic::{Stage, TENANTS};
+use super::excuses::UNAUDITED_FILES;
 use super::run::{SystemRun, server_index};
 use super::setup::pick;
 use super::{SECOND, SERVERS};
@@ -209,6 +211,13 @@ impl Workload for DiskWorkload {
 
     async fn check(&self, control: &Control) -> AppResult {
         let servers = control.deployment(SERVERS).replicas();
+        // The audit skips a stored group that requires tickets, unless the application opens it.
+        let deleted = [Stage::Deleting, Stage::Deleted, Stage::Abandoned];
+        if self.run.setup.access.validator().is_some()
+            && !self.run.dynamic.find(TENANTS, &deleted).is_empty()
+        {
+            reached(UNAUDITED_FILES.name);
+        }
         let audits = || self.audits.borrow().clone();
         let are_intact = || servers.iter().all(|it| audits().get(it) == Some(&Ok(())));
         let goal = "each server alone stores all retained data";

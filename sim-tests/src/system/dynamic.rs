@@ -13,6 +13,7 @@ use smalti_core::monitoring::GroupMetrics;
 use smalti_sim::{NodeIndex, reached};
 
 use super::contract::{Contract, Probed};
+use super::excuses::{DYNAMIC_GROUPS, FEW_COPIES, NO_BOOTSTRAP_PEER};
 use super::writes::WriteLedger;
 
 /// The prefix of the maps that are opened on demand, and that every server hosts.
@@ -51,6 +52,14 @@ impl DynamicGroup {
     pub(super) fn is(&self, stage: Stage) -> bool {
         self.stage.get() == stage
     }
+
+    /// Ends the checks of the group.
+    pub(super) fn abandon(&self) {
+        if self.stage.replace(Stage::Abandoned) != Stage::Abandoned {
+            tracing::info!(group = self.name, "a dynamic group is abandoned");
+            reached(FEW_COPIES.name);
+        }
+    }
 }
 
 /// The reason why each group of a server cannot serve, if it cannot.
@@ -76,9 +85,12 @@ impl DynamicGroups {
         prefix: &'static str,
         contract: &Contract,
     ) -> Option<Rc<DynamicGroup>> {
-        if contract.lacks_copy() || contract.epoch().is_none() || self.is_creation_blocked.get() {
+        let may_lack_bootstrap_peers =
+            self.is_creation_blocked.get() || contract.has_abandoned_servers();
+        if contract.lacks_copy() || contract.epoch().is_none() || may_lack_bootstrap_peers {
             return None;
         }
+        reached(DYNAMIC_GROUPS);
         let name = format!("{prefix}{}", self.groups.borrow().len());
         Some(self.push(prefix, name, Stage::New))
     }
@@ -133,11 +145,11 @@ impl DynamicGroups {
         let awaits_sync =
             |it: &GroupMetrics| matches!(it.status.waiting, Some(Waiting::FirstSync { .. }));
         if self.may_block_creation() && groups.iter().any(awaits_sync) {
-            reached("a listed server was removed before another one's first sync");
+            reached(NO_BOOTSTRAP_PEER.name);
             self.is_creation_blocked.set(true);
             // This cannot be left to `review`, which does not run in the final phase.
             for group in self.groups.borrow().iter().filter(|it| it.is(Stage::New)) {
-                group.stage.set(Stage::Abandoned);
+                group.abandon();
             }
         }
         let report = groups
@@ -148,6 +160,14 @@ impl DynamicGroups {
 
     pub(super) fn forget_report(&self, host: NodeIndex) {
         self.reports.borrow_mut().remove(&host);
+    }
+
+    /// Forgets a server whose fault never ends. The other replicas of each group suffice.
+    pub(super) fn abandon(&self, host: NodeIndex) {
+        self.forget_report(host);
+        for group in &*self.groups.borrow() {
+            group.replicas.borrow_mut().retain(|it| *it != host);
+        }
     }
 
     /// Returns whether any running server is a member of the group `name`.
@@ -173,16 +193,7 @@ impl DynamicGroups {
             && !self.groups.borrow().iter().any(is_missing)
     }
 
-    /// Returns whether `host` is waiting for the creation of the only group that it has opened.
-    fn awaits_first_group(&self, host: NodeIndex) -> bool {
-        let is_forming = |it: &Option<_>| matches!(it, Some(Unavailable::Forming(_)));
-        let reports = self.reports.borrow();
-        reports
-            .get(&host)
-            .is_some_and(|it| it.len() == 1 && it.values().all(is_forming))
-    }
-
-    /// Advances the stages, and excuses the outages of the groups that no server needs.
+    /// Advances the stages, and requires progress of the groups that a server needs.
     pub(super) fn review(&self, contract: &mut Contract, current: &[Probed]) {
         let hosts = || current.iter().map(|it| it.host);
         if [0, 1]
@@ -196,11 +207,6 @@ impl DynamicGroups {
         if !self.may_block_creation() {
             self.is_creation_blocked.set(false);
         }
-        // The first group belongs to a node's startup. After the loss of all state, its creation
-        // takes `bootstrap_wait`, and no server is ready in that time.
-        if hosts().all(|host| self.awaits_first_group(host)) && !current.is_empty() {
-            contract.excuse_outage();
-        }
         let mut needed = BTreeSet::new();
         for group in &*self.groups.borrow() {
             // A new server does not join a group that it neither opens nor hosts.
@@ -209,22 +215,16 @@ impl DynamicGroups {
                 group.prefix == SEGMENTS && (contract.lacks_copy() || has_other_hosts)
             };
             let is_everywhere = || hosts().all(|host| self.serves(host, &group.name));
-            let stage = match group.stage.get() {
-                _ if contract.epoch().is_none() => Stage::Abandoned,
-                Stage::New if contract.lacks_copy() => Stage::Abandoned,
+            match group.stage.get() {
+                _ if contract.epoch().is_none() => group.abandon(),
+                Stage::New if contract.lacks_copy() => group.abandon(),
                 Stage::New if contract.is_settled() && is_everywhere() => {
+                    tracing::info!(group = group.name, "a dynamic group is established");
                     group.replicas.replace(hosts().collect());
-                    Stage::Established
+                    group.stage.set(Stage::Established);
                 }
-                Stage::Established if may_lack_replicas() => Stage::Abandoned,
-                stage => stage,
-            };
-            if group.stage.replace(stage) != stage {
-                tracing::info!(
-                    group = group.name,
-                    ?stage,
-                    "a dynamic group has a new stage"
-                );
+                Stage::Established if may_lack_replicas() => group.abandon(),
+                _ => {}
             }
             let has_writer = || {
                 group
@@ -233,13 +233,15 @@ impl DynamicGroups {
                     .iter()
                     .any(|host| contract.can_write(*host))
             };
-            if stage == Stage::Established && (group.prefix == TENANTS || has_writer()) {
+            if group.is(Stage::Established) && (group.prefix == TENANTS || has_writer()) {
                 needed.insert(group.prefix);
             }
         }
         for prefix in [TENANTS, SEGMENTS] {
-            if !needed.contains(prefix) {
+            if needed.contains(prefix) {
                 contract.require_progress(prefix);
+            } else {
+                contract.waive_progress(prefix);
             }
         }
     }

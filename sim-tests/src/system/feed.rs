@@ -14,6 +14,7 @@ use tokio::task::coop::unconstrained;
 
 use super::SERVERS;
 use super::contract::Epoch;
+use super::excuses::{TIMESTAMPS, WRONG_CLOCK};
 use super::run::{Failure, PerEpoch, SystemRun};
 
 /// The messages that were acknowledged or delivered in one epoch. `M` identifies a message.
@@ -58,10 +59,14 @@ impl<M: Copy + Ord + Debug> Sequence<M> {
         let later = self.timestamps.range(offset + 1..).next();
         let is_ordered = earlier.is_none_or(|(_, earlier)| *earlier <= timestamp)
             && later.is_none_or(|(_, later)| timestamp <= *later);
-        assert!(
-            is_ordered || run.contract().has_wrong_clock(),
-            "the timestamps decrease around offset {offset}"
-        );
+        reached(TIMESTAMPS);
+        if !is_ordered {
+            assert!(
+                run.contract().has_wrong_clock(),
+                "the timestamps decrease around offset {offset}"
+            );
+            reached(WRONG_CLOCK.name);
+        }
     }
 
     pub(super) fn end(&self) -> u64 {

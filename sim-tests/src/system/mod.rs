@@ -7,10 +7,14 @@
 //! | `access` | The write key and the tickets that protect the groups in some runs |
 //! | `run` | The state that the workloads of a run share |
 //! | `contract` | The loss and the unavailability that the injected faults permit |
+//! | `attempts` | The checks that apply to the operations of all workloads |
+//! | `excuses` | The reasons for which the checkers accept a failure or a loss |
 //! | `goodput` | The speed of the links, which determines the deadlines of bulk traffic |
 //! | `dynamic` | The groups that are created at run time, and when the contract covers them |
 //! | `operations` | Updates, scaling, crash loops and lost disks, and the operator |
 //! | `disks` | Damaged files and failing disks, and the audit of each server's files |
+//! | `paths` | Heavy loss on a single path |
+//! | `lasting` | Faults of a minority that never end |
 //! | `writes` | The checker for acknowledged and rejected writes |
 //! | `feed` | The checker for the consumers of a log or of a group's outputs |
 //! | `workloads` | One workload for each feature |
@@ -19,12 +23,16 @@
 //! which fail the run unless the process is shutting down.
 
 mod access;
+mod attempts;
 mod contract;
 mod disks;
 mod dynamic;
+mod excuses;
 mod feed;
 mod goodput;
+mod lasting;
 mod operations;
+mod paths;
 mod run;
 mod setup;
 mod workloads;
@@ -37,12 +45,15 @@ use smalti_core::Network;
 use smalti_sim::campaign::run_simulation;
 use smalti_sim::{AppResult, Deployment, NodeIndex, Replica, Simulation};
 
+use self::attempts::OperationAudit;
+use self::lasting::LastingFaultWorkload;
 use self::operations::DeploymentOperations;
+use self::paths::PathFaults;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{Feature, bursts, intrusion, outages, ownership, space};
+use self::workloads::{Feature, bursts, intrusion, outages, space};
 use crate::values::seed_hash_order;
-use crate::{Nodes, Options, Outcome, Scenario};
+use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// The deployment whose replicas are members of all groups. It is added to the simulation first, so
 /// the index of a host is also its ordinal.
@@ -86,6 +97,14 @@ impl Scenario for System {
 
     fn coverage_points(&self) -> &'static [&'static str] {
         &[]
+    }
+
+    fn required_points(&self) -> &'static [&'static str] {
+        &[contract::LOSSY_PATH_TOLERATED, lasting::MAJORITY_SERVED]
+    }
+
+    fn excuses(&self) -> &'static [Excuse] {
+        excuses::ALL
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
@@ -135,7 +154,7 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
 fn simulation(run: &SystemRun) -> Simulation {
     let setup = &run.setup;
     let mut simulation = Simulation::new(setup.seed)
-        .faults(setup.fault_plan())
+        .faults(setup.faults.clone())
         .faults_for(FAULTS_FOR)
         .duration(1_200 * SECOND)
         .coverage_points(
@@ -143,7 +162,7 @@ fn simulation(run: &SystemRun) -> Simulation {
                 contract::COVERAGE,
                 disks::COVERAGE,
                 dynamic::COVERAGE,
-                ownership::COVERAGE,
+                lasting::COVERAGE,
                 intrusion::COVERAGE,
                 space::COVERAGE,
                 bursts::COVERAGE,
@@ -167,8 +186,15 @@ fn simulation(run: &SystemRun) -> Simulation {
     if setup.has_disk_faults {
         simulation = simulation.workload(disks::DiskWorkload::new(run.clone()));
     }
+    if let Some(fault) = setup.lasting_fault {
+        let run = run.clone();
+        simulation = simulation.workload(LastingFaultWorkload { run, fault });
+    }
     let run = run.clone();
-    let simulation = simulation.workload(DeploymentOperations(run.clone()));
+    let simulation = simulation
+        .workload(DeploymentOperations(run.clone()))
+        .workload(PathFaults(run.clone()))
+        .workload(OperationAudit(run.clone()));
     simulation.script(move |control| run.clone().enforce_contract(control))
 }
 
@@ -205,7 +231,7 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
         });
     // A new server must copy the others' data, which takes minutes on the slowest links.
     if run.setup.features.contains(&Feature::Space)
-        && let Some(bandwidth) = run.setup.fault_plan().links.bandwidth
+        && let Some(bandwidth) = run.setup.faults.links.bandwidth
     {
         let transfer = Duration::from_secs(space::CAPACITY_MAX / bandwidth);
         deployment = deployment.progress_deadline(120 * SECOND + transfer);
@@ -226,7 +252,7 @@ async fn main(run: SystemRun, network: Network, replica: Replica) -> AppResult {
     run.setup.access.present_ticket(&network).await?;
     smalti_core::select! {
         () = replica.terminated() => {},
-        never = operations::run_operator(&run, &network) => match never {},
+        never = operations::run_operator(&run, &network, &replica) => match never {},
         never = run.scrape_metrics(&network, &replica) => match never {},
     }
     process.begin_shutdown();

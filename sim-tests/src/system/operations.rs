@@ -11,12 +11,12 @@ use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{GroupCredentials, GroupKey, Unavailable};
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{
-    AppResult, Control, NotReady, Orchestrator, Phase, Workload, operation_enabled, reached, sleep,
-    wait_for_phase,
+    AppResult, Control, NotReady, Orchestrator, Phase, Replica, Workload, operation_enabled,
+    reached, sleep, wait_for_phase,
 };
 
 use super::dynamic::Stage;
-use super::run::{SystemRun, server_index};
+use super::run::{SystemRun, host_index, server_index};
 use super::setup::{SystemSetup, pick};
 use super::workloads::{Feature, MACHINE};
 use super::{READER, SECOND, SERVERS, zone_of};
@@ -251,11 +251,19 @@ pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
 
 /// Acts as the operator, if the faults are among those that require one. The operator applies the
 /// remedy that the metrics of a node name, and deletes the abandoned groups that are unavailable.
-pub(super) async fn run_operator(run: &SystemRun, network: &Network) -> Infallible {
+pub(super) async fn run_operator(
+    run: &SystemRun,
+    network: &Network,
+    replica: &Replica,
+) -> Infallible {
     wait_for_phase(Phase::Healed).await;
     let local = network.local().id();
     loop {
         sleep(SECOND).await;
+        // The operator would split the groups by recovering a partitioned minority.
+        if run.contract().is_abandoned(host_index(replica.name())) {
+            continue;
+        }
         // A node cannot send a command to itself.
         let is_remote = |command: &mut OperatorCommand| command.0 != local;
         let commands: Vec<_> = run

@@ -16,17 +16,20 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, phase, sleep};
 use tokio::task::coop::unconstrained;
 
+use super::attempts::AttemptLedger;
 use super::contract::{Contract, Epoch, Probed};
 use super::dynamic::DynamicGroups;
+use super::excuses::{NO_MAJORITY, count_operation};
 use super::operations::OperatorCommand;
+use super::paths::DirectedPath;
 use super::setup::SystemSetup;
-use super::{SECOND, SERVERS};
+use super::{HOSTS_MAX, SECOND, SERVERS};
 
 /// The interval at which processes poll the shared state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time limit for a liveness check after all servers have become healthy. A consumer group may
 /// need several acknowledgement timeouts of 30 s.
-const LIVENESS_LIMIT: Duration = Duration::from_secs(100);
+pub(super) const LIVENESS_LIMIT: Duration = Duration::from_secs(100);
 
 /// The result of a loop that ends only if it fails.
 pub(super) type Failure = Result<Infallible, Box<dyn std::error::Error + Send + Sync>>;
@@ -38,6 +41,11 @@ pub(super) struct SharedRun {
     pub(super) setup: SystemSetup,
     contract: RefCell<Contract>,
     pub(super) dynamic: DynamicGroups,
+    pub(super) attempts: AttemptLedger,
+    /// The paths that are or were lossy.
+    pub(super) lossy_paths: RefCell<Vec<DirectedPath>>,
+    /// Whether the run has a lasting fault that has not taken its full effect yet.
+    pub(super) awaits_lasting_fault: Cell<bool>,
     /// The source of the time, which is available before the first process starts.
     control: OnceCell<Control>,
     /// The source of the random choices of all processes.
@@ -70,6 +78,11 @@ impl Deref for SystemRun {
 pub(super) fn server_index(name: &str) -> Option<NodeIndex> {
     let ordinal = name.strip_prefix(SERVERS)?.strip_prefix('-')?;
     ordinal.parse().ok().map(NodeIndex)
+}
+
+/// Returns the index of a server or of the reader, whose host follows those of the servers.
+pub(super) fn host_index(name: &str) -> NodeIndex {
+    server_index(name).unwrap_or(NodeIndex(HOSTS_MAX as u32))
 }
 
 pub(super) fn is_server(replica: &Replica) -> bool {
@@ -109,6 +122,9 @@ impl SystemRun {
                 setup.disk_slowdown,
             )),
             dynamic: DynamicGroups::default(),
+            attempts: AttemptLedger::default(),
+            lossy_paths: RefCell::default(),
+            awaits_lasting_fault: Cell::new(setup.lasting_fault.is_some()),
             canary: RefCell::default(),
             control: OnceCell::new(),
             remedies: RefCell::default(),
@@ -238,7 +254,9 @@ impl SystemRun {
     pub(super) async fn scrape_metrics(&self, network: &Network, replica: &Replica) -> Infallible {
         loop {
             sleep(SECOND).await;
-            if let Some(host) = server_index(replica.name()) {
+            if let Some(host) = server_index(replica.name())
+                && !self.contract().is_abandoned(host)
+            {
                 self.dynamic.report(host, &network.metrics().read().groups);
             }
         }
@@ -250,6 +268,7 @@ impl SystemRun {
         let control = self.control.get_or_init(|| control);
         let servers = control.deployment(SERVERS);
         let mut faults = 0;
+        let mut checked_at = Duration::ZERO;
         let has_ended = || {
             let probe = |name: &String| {
                 let is_ready = servers.is_ready(name);
@@ -272,6 +291,11 @@ impl SystemRun {
             self.dynamic.review(&mut contract, &current);
             if let Err(violation) = contract.advance(control.elapsed(), &current) {
                 panic!("{violation}");
+            }
+            drop(contract);
+            if control.elapsed() >= checked_at + POLL_INTERVAL {
+                checked_at = control.elapsed();
+                self.check_pending_operations();
             }
             phase() == Phase::Check
         };
@@ -300,9 +324,13 @@ impl SystemRun {
         Ok(())
     }
 
-    /// Waits until all servers are healthy and new writes are protected.
+    /// Waits until all servers are healthy and new writes are protected. In a run with a lasting
+    /// fault, this also waits for that fault, and applies only to the remaining servers.
     pub(super) async fn settled(&self, control: &Control) {
-        let is_settled = || phase() == Phase::Check || self.contract().is_settled();
+        let is_settled = || {
+            phase() == Phase::Check
+                || (self.contract().is_settled() && !self.awaits_lasting_fault.get())
+        };
         control.wait_until(is_settled).await;
     }
 
@@ -323,22 +351,6 @@ impl SystemRun {
             control.deployment(SERVERS).replicas()
         }
     }
-
-    /// Repeats `connect` until a member is reachable. Never completes in a run without clients.
-    pub(super) async fn client<T, E: Into<smalti_core::Error>>(
-        &self,
-        connect: impl AsyncFn() -> Result<T, E>,
-    ) -> Result<T, smalti_core::Error> {
-        if !self.setup.has_clients {
-            std::future::pending::<()>().await;
-        }
-        loop {
-            match connect().await.map_err(Into::into) {
-                Err(error) if error.is_retryable() => sleep(POLL_INTERVAL).await,
-                result => return result,
-            }
-        }
-    }
 }
 
 /// Runs the process of a workload. Operations fail while the node shuts down, so an error after
@@ -346,6 +358,7 @@ impl SystemRun {
 pub(super) async fn serve(replica: &Replica, process: impl Future<Output = Failure>) -> AppResult {
     let Err(error) = process.await;
     if is_terminated(replica) {
+        count_operation(Some(NO_MAJORITY));
         Ok(())
     } else {
         Err(error)

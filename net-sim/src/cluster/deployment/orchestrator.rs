@@ -386,6 +386,13 @@ impl Orchestrator {
         }
     }
 
+    /// Removes a replica from the current ones, so that the run no longer waits for it to become
+    /// ready. Its process, its address and its DNS record are not changed.
+    pub(crate) fn abandon(&self, replica: &str) {
+        let nodes = self.nodes(replica);
+        self.with_fleet(|fleet| fleet.current.retain(|node| !nodes.contains(node)));
+    }
+
     /// Stops a replica and waits until the actions on its host have taken effect.
     async fn power_off(&self, replica: &str) -> NodeIndex {
         let nodes = self.nodes(replica);

@@ -201,7 +201,7 @@ impl Workload for BurstWorkload {
             .get_or_init(|| [0, 1, 2].map(|it| servers[it].clone()));
         // Loss and jitter would limit both consumers to unknown speeds.
         let links = LinkFaults::constant(self.run.duration(SECOND / 1_000, SECOND / 25));
-        control.links(links);
+        self.run.set_all_links(control, links);
         let limit = |host: &str, rate| {
             let mut links = links;
             links.bandwidth = Some(rate);

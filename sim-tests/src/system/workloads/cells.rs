@@ -11,11 +11,18 @@ use smalti_core::collections::{Cell, Once, Writer};
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
 
 use crate::system::SERVERS;
+use crate::system::attempts::OperationKind;
 use crate::system::run::{Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
 
 const CELL: &str = "cell";
 const ONCE: &str = "once";
+
+const WRITE: OperationKind = OperationKind::command("write to the cell");
+const SWAP: OperationKind = OperationKind::command("compare-and-swap of the cell");
+const READ: OperationKind = OperationKind::query("strong read of the cell");
+const SET_ONCE: OperationKind = OperationKind::command("write to the `Once`");
+const LEAVE: OperationKind = OperationKind::waiting("departure from the cell").occasional();
 
 pub(super) struct CellWorkload {
     run: SystemRun,
@@ -58,12 +65,13 @@ impl CellWorkload {
         let run = &self.run;
         let id = self.run.unique();
         let epoch = self.run.epoch();
+        let actor = run.member(replica);
         let result = match run.roll(2) {
-            0 => cell.write(id).await.map(Some),
-            _ => cell
-                .compare_exchange(cell.get(), Some(id))
-                .await
-                .map(Result::ok),
+            0 => actor.perform(WRITE, cell.write(id)).await.map(Some),
+            _ => {
+                let swap = cell.compare_exchange(cell.get(), Some(id));
+                actor.perform(SWAP, swap).await.map(Result::ok)
+            }
         };
         match result {
             Ok(Some(swapped)) => {
@@ -95,20 +103,25 @@ impl CellWorkload {
     }
 
     /// Returns the result of a strong read, or `None` if the read has failed.
-    async fn read(&self, cell: &Writer<Cell<u64>>) -> Option<Option<u64>> {
+    async fn read(&self, replica: &Replica, cell: &Writer<Cell<u64>>) -> Option<Option<u64>> {
         let read = StrongRead::begin(&self.run);
-        let view = cell.strong().await.ok()?;
+        let view = self
+            .run
+            .member(replica)
+            .perform(READ, cell.strong())
+            .await
+            .ok()?;
         let value = view.read().copied();
         let generation = view.version().map(|it| it.generation);
         self.check_current(value, read.began, generation);
         Some(value)
     }
 
-    async fn set_once(&self, once: &Writer<Once<u64>>) {
+    async fn set_once(&self, replica: &Replica, once: &Writer<Once<u64>>) {
         let run = &self.run;
         let id = self.run.unique();
         let epoch = self.run.epoch();
-        let value = match once.write(id).await {
+        let value = match run.member(replica).perform(SET_ONCE, once.write(id)).await {
             Ok(result) => result.map_or_else(|existing| existing.output, |_| id),
             Err(error) => return self.writes.fail(id, error),
         };
@@ -129,14 +142,16 @@ impl CellWorkload {
             run.pause().await;
             match (self.keeper.get(), run.roll(6)) {
                 (Some(keeper), _) => break keeper,
-                (None, 0) => self.set_once(&once).await,
-                (None, 1) => drop(self.read(&cell).await),
+                (None, 0) => self.set_once(replica, &once).await,
+                (None, 1) => drop(self.read(replica, &cell).await),
                 (None, _) => self.swap(replica, &cell).await,
             }
         };
-        if keeper != host {
+        // A voter cannot leave if the remaining voters would lack a majority.
+        let leaves = keeper != host && run.setup.lasting_fault.is_none();
+        if leaves {
             // On a slow disk, the leader can take longer to verify its copy than one call waits.
-            while let Err(error) = cell.leave().await {
+            while let Err(error) = run.member(replica).perform(LEAVE, cell.leave()).await {
                 if !error.is_retryable() {
                     return Err(error.into());
                 }
@@ -147,12 +162,12 @@ impl CellWorkload {
         while self.left.borrow().len() < *servers {
             sleep(POLL_INTERVAL).await;
         }
-        if keeper != host {
+        if leaves {
             drop(cell);
             cell = self.open(network).await?;
         }
         loop {
-            if let Some(value) = self.read(&cell).await {
+            if let Some(value) = self.read(replica, &cell).await {
                 self.finals.borrow_mut().insert(host.to_owned(), value);
             }
             run.pause().await;

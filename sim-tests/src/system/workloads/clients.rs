@@ -15,7 +15,9 @@ use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
 };
 
-use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
+use crate::system::attempts::{Actor, OperationKind};
+use crate::system::contract::Dependency;
+use crate::system::run::{Failure, SystemRun, host_index, is_server, opening, serve};
 use crate::system::{FAULTS_FOR, READER, SECOND, SERVERS};
 
 const DEVICES: &str = "devices";
@@ -36,6 +38,12 @@ const IDLE_KEYS: std::ops::Range<u32> = 1_000..6_000;
 
 /// The time within which a watch notices a reason to lag.
 const LAG_WINDOW: Duration = Duration::from_secs(60);
+
+const REMOVE: OperationKind = OperationKind::command("removal of a device");
+const GET: OperationKind = OperationKind::query("read of a device");
+const EXCESS_READ: OperationKind = OperationKind::query("read beyond the bandwidth").occasional();
+/// The timeout of the final read of the whole map, for which that of the run may be too short.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 thread_local! {
     /// The number of values in the memory of the servers, by their round. A run has one thread.
@@ -81,6 +89,8 @@ pub(super) struct ClientWorkload {
     /// The time of the reader's latest acknowledged write.
     written_at: Cell<Duration>,
     round_at: Cell<Duration>,
+    /// Whether the reader has read the whole map in the final phase.
+    has_read_all: Cell<bool>,
 }
 
 impl ClientWorkload {
@@ -100,6 +110,7 @@ impl ClientWorkload {
             lags: RefCell::default(),
             written_at: Cell::default(),
             round_at: Cell::default(),
+            has_read_all: Cell::new(false),
         }
     }
 
@@ -108,12 +119,20 @@ impl ClientWorkload {
     }
 
     fn permit_lag(&self) {
-        self.reasons.borrow_mut().push(self.run.elapsed());
+        // The watches begin with the faults.
+        if phase() >= Phase::Faults {
+            self.reasons.borrow_mut().push(self.run.elapsed());
+        }
     }
 
     async fn server(&self, network: &Network, replica: &Replica) -> Failure {
+        let actor = self.run.member(replica);
+        // As the book requires, the links can carry a command within its timeout.
+        let round_timeout = self.run.setup.effective_command_timeout() + self.backlog();
+        let round = OperationKind::command_with_timeout("large write", round_timeout);
+        let config = self.run.setup.collection_config();
         let builder =
-            Map::builder(network, DEVICES).with_config(self.run.setup.collection_config());
+            Map::builder(network, DEVICES).with_config(config.with_command_timeout(round_timeout));
         // The history of a new process starts at a snapshot.
         self.permit_lag();
         let map: MapWriter<u32, CountedValue> = opening(replica, builder.online_writer()).await?;
@@ -135,20 +154,19 @@ impl ClientWorkload {
                     let started_at = self.run.elapsed();
                     self.round_at.set(started_at + 10 * SECOND + self.backlog());
                     let value = CountedValue::from((self.run.unique(), vec![0; LARGE_LEN].into()));
-                    let _ = map
-                        .extend((0..LARGE_KEYS).map(|key| (key, value.clone())))
-                        .await;
+                    let write = map.extend((0..LARGE_KEYS).map(|key| (key, value.clone())));
+                    let _ = actor.perform(round, write).await;
                     // A round that has timed out is still being transferred.
                     let transferred_at = started_at + self.run.setup.transfer_time(ROUND_LEN);
                     self.round_at
                         .set(transferred_at.max(self.run.elapsed() + ROUND_PAUSE));
                 }
                 let rounds = ROUNDS.with_borrow(BTreeMap::len);
-                let is_bounded = rounds <= ROUNDS_MAX || !self.run.contract().is_stable();
-                assert!(
-                    is_bounded,
-                    "the servers retain {rounds} versions of the map"
-                );
+                if rounds > ROUNDS_MAX {
+                    let outcome = format!("the servers retain {rounds} versions of the map");
+                    assert!(!self.run.contract().is_stable(), "{outcome}");
+                    actor.excuse(Dependency::Group, Duration::ZERO, outcome);
+                }
             }
             std::future::pending().await
         };
@@ -160,26 +178,27 @@ impl ClientWorkload {
 
     async fn connect<K: Key, V: Value>(
         &self,
+        actor: Actor<'_>,
         network: &Network,
     ) -> Result<CollectionClient<Map<K, V>>, Error> {
         let builder =
             || Map::builder(network, DEVICES).with_config(self.run.setup.collection_config());
-        self.run.client(async || builder().client().await).await
+        actor.connect(async || builder().client().await).await
     }
 
-    async fn reader(&self, network: &Network) -> Failure {
+    async fn reader(&self, actor: Actor<'_>, network: &Network) -> Failure {
         wait_for_phase(Phase::Faults).await;
-        let client = self.connect(network).await?;
-        let faulty = self.connect(network).await?;
+        let client = self.connect(actor, network).await?;
+        let faulty = self.connect(actor, network).await?;
         select! {
-            failure = self.watch(&client) => failure,
-            failure = self.write(&client) => failure,
-            failure = self.overload(&client) => failure,
+            failure = self.watch(actor, &client) => failure,
+            failure = self.write(actor, &client) => failure,
+            failure = self.overload(actor, network, &client) => failure,
             failure = self.misbehave(&faulty) => failure,
         }
     }
 
-    async fn watch(&self, client: &Client) -> Failure {
+    async fn watch(&self, actor: Actor<'_>, client: &Client) -> Failure {
         let since = loop {
             match client.range_keys(.., 0).await.map(|it| it.version) {
                 Ok(Some(version)) => break version,
@@ -199,21 +218,24 @@ impl ClientWorkload {
             // so only the first report shows the time of the gap.
             if lagged.is_empty() || !lagged.insert(key) {
                 lagged = BTreeSet::from([key]);
-                self.lags.borrow_mut().push(self.run.elapsed());
+                let now = self.run.elapsed();
+                self.lags.borrow_mut().push(now);
+                let since = now.saturating_sub(LAG_WINDOW);
+                actor.excuse(Dependency::Group, since, "an idle watch has lagged");
             }
             tracing::debug!(key, watches = lagged.len(), "idle watch lagged");
         }
     }
 
     /// Cancels updates at random times, and checks that none overtakes the removal after it.
-    async fn write(&self, client: &Client) -> Failure {
+    async fn write(&self, actor: Actor<'_>, client: &Client) -> Failure {
         self.written_at.set(self.run.elapsed());
         loop {
             let epoch = self.run.epoch();
             let key = OWN_KEY + self.run.unique() as u32 * 10_000;
             let update = client.update(key, |_| Some((0, Bytes::new())));
             timeout(self.run.duration(SECOND / 1_000, SECOND / 4), update).await;
-            let removed = timeout(15 * SECOND, client.remove(key)).await;
+            let removed = timeout(15 * SECOND, actor.perform(REMOVE, client.remove(key))).await;
             let is_removed = matches!(removed, Some(Ok(_)));
             let now = self.run.elapsed();
             let latest = self.written_at.get();
@@ -223,15 +245,17 @@ impl ClientWorkload {
             }
             self.written_at.set(if is_removed { now } else { latest });
             sleep(SECOND / 2).await;
-            let is_overdue = self
-                .run
-                .contract()
-                .is_client_overdue(self.written_at.get(), self.backlog());
+            let is_overdue = self.run.contract().is_client_overdue(
+                host_index(READER),
+                self.written_at.get(),
+                self.backlog(),
+            );
             assert!(
                 !is_overdue,
                 "the client has made no progress since {latest:.1?}"
             );
-            if is_removed && let Some(Ok(Some(_))) = timeout(5 * SECOND, client.get(&key)).await {
+            let get = async || actor.perform(GET, client.get(&key)).await;
+            if is_removed && let Some(Ok(Some(_))) = timeout(5 * SECOND, get()).await {
                 assert!(
                     !self.run.is_protected(epoch),
                     "a cancelled update has overtaken a removal"
@@ -240,11 +264,11 @@ impl ClientWorkload {
         }
     }
 
-    /// Starts reads of the whole map faster than they can be answered.
-    async fn overload(&self, client: &Client) -> Failure {
+    /// Starts reads of the whole map faster than they can be answered, and finally a single one.
+    async fn overload(&self, actor: Actor<'_>, network: &Network, client: &Client) -> Failure {
         let mut reads = FuturesUnordered::new();
         while phase() < Phase::Check {
-            reads.push(client.contents());
+            reads.push(actor.perform(EXCESS_READ, client.contents()));
             let answers = async {
                 while reads.next().await.is_some() {}
                 std::future::pending::<()>().await;
@@ -255,6 +279,14 @@ impl ClientWorkload {
             }
         }
         drop(reads);
+        let config = self.run.setup.collection_config();
+        let builder = Map::builder(network, DEVICES);
+        let patient: Client = builder
+            .with_config(config.with_command_timeout(FINAL_READ_TIMEOUT))
+            .client()
+            .await?;
+        patient.contents().await?;
+        self.has_read_all.set(true);
         std::future::pending().await
     }
 
@@ -278,7 +310,7 @@ impl Workload for ClientWorkload {
         if is_server(&replica) {
             serve(&replica, self.server(&network, &replica)).await
         } else {
-            serve(&replica, self.reader(&network)).await
+            serve(&replica, self.reader(self.run.client(&replica), &network)).await
         }
     }
 
@@ -300,9 +332,14 @@ impl Workload for ClientWorkload {
 
     async fn check(&self, control: &Control) -> AppResult {
         let began = control.elapsed();
-        let has_written = || self.written_at.get() > began;
+        let has_finished = || self.written_at.get() > began && self.has_read_all.get();
         self.run
-            .eventually(control, "the client writes", has_written, || ())
+            .eventually(
+                control,
+                "the client writes, and reads the whole map",
+                has_finished,
+                || (),
+            )
             .await?;
         let reasons = self.reasons.borrow();
         for lag in &*self.lags.borrow() {

@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use smalti_sim::{
     AppResult, Control, NodeIndex, Phase, Replica, Workload, phase, reached, sleep, timeout,
 };
 
+use crate::system::attempts::OperationKind;
+use crate::system::contract::Dependency;
 use crate::system::dynamic::{DELETED, DynamicGroup, Stage, TENANTS};
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, opening, serve, server_index};
 use crate::system::writes::{Confirmation, StrongRead};
@@ -25,12 +28,20 @@ const TENANTS_MAX: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const IN_USE: &[Stage] = &[Stage::New, Stage::Established];
 
+// The final check requires each server to open, write and read each map.
+const OPEN: OperationKind = OperationKind::waiting("opening of a map").occasional();
+const WRITE: OperationKind = OperationKind::command("write to a map on demand").occasional();
+const READ: OperationKind = OperationKind::query("read of a map on demand").occasional();
+const DELETE: OperationKind = OperationKind::waiting("deletion of a tenant").occasional();
+
 pub(super) struct DynamicWorkload {
     run: SystemRun,
     /// The prefix of the maps, which selects the tenants or the versions.
     prefix: &'static str,
     config: CollectionConfig,
-    /// The maps that each server has read in the final phase.
+    /// The maps to which each server has written in the final phase.
+    written: RefCell<BTreeSet<(NodeIndex, String)>>,
+    /// The maps that each server has read afterwards.
     verified: RefCell<BTreeSet<(NodeIndex, String)>>,
 }
 
@@ -59,6 +70,23 @@ struct ServerProcess<'a> {
 }
 
 impl DynamicWorkload {
+    /// Performs an operation on `group`. Its failure needs an excuse only if the contract has
+    /// covered the group throughout.
+    async fn perform<T, E: Display>(
+        &self,
+        server: &ServerProcess<'_>,
+        group: &DynamicGroup,
+        kind: OperationKind,
+        operation: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        if !group.is(Stage::Established) {
+            return operation.await;
+        }
+        let actor = self.run.member(server.replica);
+        let is_uncovered = |_: &E| !group.is(Stage::Established);
+        actor.request(kind, operation, is_uncovered).await
+    }
+
     pub(super) fn new(run: SystemRun, prefix: &'static str) -> Self {
         let setup = &run.setup;
         let config = match prefix {
@@ -72,6 +100,7 @@ impl DynamicWorkload {
         };
         Self {
             config,
+            written: RefCell::default(),
             verified: RefCell::default(),
             run,
             prefix,
@@ -91,16 +120,12 @@ impl DynamicWorkload {
                 "a host's settings are ignored"
             );
         }
-        match builder()
-            .with_config(self.config.clone())
-            .online_writer()
-            .await
-        {
+        let open = builder().with_config(self.config.clone()).online_writer();
+        match self.perform(server, group, OPEN, open).await {
             Ok(map) => Some(map),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 panic!("a map with equal settings is not shared: {error}")
             }
-            // The node may be shutting down, or its disk may be failing.
             Err(error) => {
                 tracing::info!(group = group.name, %error, "failed to open a map");
                 sleep(POLL_INTERVAL).await;
@@ -118,23 +143,31 @@ impl DynamicWorkload {
     ) {
         let run = &self.run;
         let epoch = self.run.epoch();
-        if phase() < Phase::Check && run.roll(4) > 0 {
+        let is_final = phase() == Phase::Check;
+        let key = (server.host, group.name.clone());
+        let writes = if is_final {
+            !self.written.borrow().contains(&key)
+        } else {
+            run.roll(4) > 0
+        };
+        if writes {
             let id = run.unique();
-            match map.insert(id, Payload(id)).await {
+            let write = map.insert(id, Payload(id));
+            match self.perform(server, group, WRITE, write).await {
                 Ok(write) => {
                     let generation = Some(write.version.generation);
                     group
                         .writes
                         .confirm(id, Confirmation::new(run, epoch, generation));
                     run.record_progress(self.prefix, server.replica);
+                    self.written.borrow_mut().extend(is_final.then_some(key));
                 }
                 Err(error) => group.writes.fail(id, error),
             }
             return;
         }
         let read = StrongRead::begin(run);
-        let is_final = phase() == Phase::Check;
-        if let Ok(view) = map.strong().await
+        if let Ok(view) = self.perform(server, group, READ, map.strong()).await
             && group.is(Stage::Established)
         {
             let generation = view.version().map(|version| version.generation);
@@ -146,9 +179,7 @@ impl DynamicWorkload {
                 group.name
             );
             if is_final {
-                self.verified
-                    .borrow_mut()
-                    .insert((server.host, group.name.clone()));
+                self.verified.borrow_mut().insert(key);
             }
         }
     }
@@ -187,20 +218,32 @@ impl DynamicWorkload {
                     self.operate(server, tenant, &map).await;
                 }
             };
-            // A client that gives up cancels the request at any point.
-            let _ = timeout(REQUEST_TIMEOUT, request).await;
+            if phase() == Phase::Check {
+                request.await;
+            } else {
+                // A client that gives up cancels the request at any point.
+                let _ = timeout(REQUEST_TIMEOUT, request).await;
+            }
         }
     }
 
     async fn delete(&self, server: &ServerProcess<'_>, tenant: &DynamicGroup) {
         tenant.stage.set(Stage::Deleting);
-        let deleting = async { self.open(server, tenant).await?.delete().await.ok() };
-        let is_deleted = timeout(REQUEST_TIMEOUT, deleting).await == Some(Some(()));
-        if is_deleted && tenant.is(Stage::Deleting) {
+        let began = self.run.elapsed();
+        let actor = self.run.member(server.replica);
+        let deleting = async {
+            let map = self.open(server, tenant).await?;
+            actor.perform(DELETE, map.delete()).await.ok()
+        };
+        let outcome = timeout(REQUEST_TIMEOUT, deleting).await;
+        if outcome.is_none() {
+            actor.excuse(Dependency::Group, began, "a deletion has timed out");
+        }
+        if outcome == Some(Some(())) && tenant.is(Stage::Deleting) {
             reached(DELETED);
             tenant.stage.set(Stage::Deleted);
         } else {
-            tenant.stage.set(Stage::Abandoned);
+            tenant.abandon();
         }
     }
 
@@ -307,7 +350,8 @@ impl Workload for DynamicWorkload {
                 .all(is_verified)
                 && !deleted.iter().any(|group| groups.has_member(&group.name))
         };
-        let goal = "each server reads the maps that exist, and has left the deleted ones";
+        let goal =
+            "each server writes and reads the maps that exist, and has left the deleted ones";
         self.run.eventually(control, goal, is_done, || groups).await
     }
 }

@@ -187,7 +187,8 @@ impl Workload for FirstMessageWorkload {
     async fn check(&self, control: &Control) -> AppResult {
         // A producer waits only briefly for a consumer, which loss and jitter could exceed.
         let latency = self.run.duration(SECOND / 1_000, SECOND / 25);
-        control.links(LinkFaults::constant(latency));
+        self.run
+            .set_all_links(control, LinkFaults::constant(latency));
         control.sleep(SETTLING).await;
         let hosts = self.run.replicas(control);
         self.consumers.get_or_init(|| self.place_consumers(&hosts));

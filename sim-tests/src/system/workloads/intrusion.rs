@@ -13,6 +13,7 @@ use smalti_core::tickets::{Holder, Ticket, TicketClass, TicketPredicate};
 use smalti_core::{Network, unique_id};
 use smalti_sim::{AppResult, Control, Replica, Workload, reached, sleep, timeout};
 
+use crate::system::excuses::OUTDATED_PASSIVE_MEMBERS;
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 
@@ -135,6 +136,7 @@ impl IntrusionWorkload {
                 if let Some(Ok(write)) = timeout(SECOND, map.insert(0, false)).await {
                     let is_protected = protected.contains(&write.version.generation);
                     assert!(!is_protected, "a node without a ticket has written");
+                    reached(OUTDATED_PASSIVE_MEMBERS.name);
                 }
                 let has_secret = map.view().values().any(|is_secret| *is_secret);
                 assert!(!has_secret, "a node without a ticket has read a secret");

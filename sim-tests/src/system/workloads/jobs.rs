@@ -7,13 +7,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use smalti_core::logs::{ConsumerGroupBuilder, Log, LogDelivery, LogError};
+use smalti_core::logs::{ConsumerGroupBuilder, Log, LogDelivery, LogError, LogRefusal};
 use smalti_sim::{NodeIndex, Phase, Replica, phase, reached, sleep};
 use tokio::task::coop::unconstrained;
 
 use super::log::{LogMessage, MessageId};
 use crate::system::SECOND;
-use crate::system::run::{PerEpoch, SystemRun, server_index};
+use crate::system::attempts::OperationKind;
+use crate::system::contract::Dependency;
+use crate::system::excuses::{RECENT_FAULT, count_operation};
+use crate::system::run::{PerEpoch, SystemRun, is_server, server_index};
 
 pub(super) const WORKERS: &str = "workers";
 /// The settings of the consumer group, unless the run uses the shipped settings.
@@ -23,6 +26,20 @@ const DELIVERIES_MAX_DEFAULT: u32 = 10;
 /// The time after a graceful stop within which another worker must receive the server's messages.
 /// This limit is shorter than the expiry of a session, and includes the time of the shutdown.
 const HANDOVER_MAX: Duration = Duration::from_secs(8);
+
+const ACK: OperationKind = OperationKind::waiting("acknowledgement");
+const RETRY: OperationKind = OperationKind::waiting("retry of a delivery").occasional();
+const EXTEND: OperationKind = OperationKind::command("extension of a delivery");
+
+/// Returns the kind of a worker's operation. The workers of the servers can take all messages, so
+/// a client's worker need not receive any.
+fn kind_on(replica: &Replica, kind: OperationKind) -> OperationKind {
+    if is_server(replica) {
+        kind
+    } else {
+        kind.occasional()
+    }
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WorkerRole {
@@ -50,6 +67,8 @@ pub(super) struct Jobs {
     holders: PerEpoch<BTreeMap<Exclusive, (u64, u64)>>,
     /// The times at which graceful stops have interrupted jobs, by offset.
     interrupted: PerEpoch<BTreeMap<u64, Duration>>,
+    /// The messages that a worker has failed, ignored or held for too long.
+    neglected: RefCell<BTreeSet<MessageId>>,
     pub(super) processed: RefCell<BTreeSet<MessageId>>,
 }
 
@@ -76,6 +95,7 @@ impl Jobs {
             first_delivery: std::cell::OnceCell::new(),
             holders: PerEpoch::default(),
             interrupted: PerEpoch::default(),
+            neglected: RefCell::default(),
             processed: RefCell::default(),
             run,
         }
@@ -108,12 +128,12 @@ impl Jobs {
             let delivery = member.recv().await?;
             observe(delivery.offset, &delivery.message);
             tracing::debug!(delivery.offset, delivery.attempt, "message delivered");
-            self.check_attempt(&delivery, role);
+            self.check_attempt(replica, &delivery, role);
             match role {
                 WorkerRole::DeadLetters if self.handler_fails(delivery.attempt) => {
-                    delivery.retry().await?;
+                    self.decide(replica, RETRY, delivery.retry()).await?;
                 }
-                WorkerRole::DeadLetters => self.acknowledge(&delivery).await?,
+                WorkerRole::DeadLetters => self.acknowledge(replica, &delivery).await?,
                 _ => self.process(replica, &delivery, role).await?,
             }
         }
@@ -135,7 +155,12 @@ impl Jobs {
         self.run.roll(10) == 0 && may_fail
     }
 
-    fn check_attempt(&self, delivery: &LogDelivery<LogMessage>, role: WorkerRole) {
+    fn check_attempt(
+        &self,
+        replica: &Replica,
+        delivery: &LogDelivery<LogMessage>,
+        role: WorkerRole,
+    ) {
         let run = &self.run;
         let is_dead = role == WorkerRole::DeadLetters;
         let is_shipped = run.setup.has_shipped_settings;
@@ -144,11 +169,14 @@ impl Jobs {
             is_dead,
             "{delivery:?}"
         );
-        let is_innocent = is_shipped && !delivery.message.is_poison();
-        assert!(
-            !(is_dead && is_innocent),
-            "{delivery:?} is a dead letter, but not poison"
-        );
+        if is_dead && !delivery.message.is_poison() {
+            assert!(!is_shipped, "{delivery:?} is a dead letter, but not poison");
+            if !self.neglected.borrow().contains(&delivery.message.id) {
+                let outcome = format_args!("no worker has failed the dead letter {delivery:?}");
+                run.actor(replica)
+                    .excuse(Dependency::Group, Duration::ZERO, outcome);
+            }
+        }
         if delivery.attempt > 1 {
             reached("a message was delivered again");
         }
@@ -158,15 +186,17 @@ impl Jobs {
             .and_then(|mut it| it.remove(&delivery.offset));
         // A message that has failed can wait for another node's job.
         let are_healthy = self.sick.is_none() && self.outage.is_empty();
-        if let Some(at) = stopped_at.filter(|_| are_healthy && !is_dead)
-            && run.contract().is_calm_since(at.saturating_sub(15 * SECOND))
-        {
-            reached("a graceful stop returned a message");
+        if let Some(at) = stopped_at.filter(|_| !is_dead) {
             let delay = run.elapsed() - at;
-            assert!(
-                delay < HANDOVER_MAX,
-                "{delivery:?} came {delay:?} after a graceful stop"
-            );
+            let is_late = delay >= HANDOVER_MAX;
+            if are_healthy && run.contract().is_calm_since(at.saturating_sub(15 * SECOND)) {
+                reached("a graceful stop returned a message");
+                assert!(
+                    !is_late,
+                    "{delivery:?} came {delay:?} after a graceful stop"
+                );
+            }
+            count_operation(is_late.then_some(RECENT_FAULT));
         }
     }
 
@@ -199,12 +229,14 @@ impl Jobs {
             && self.sick == server_index(replica.name());
         if is_sick || self.outage.contains(&since_first) {
             reached("a worker failed because of its dependency");
-            return delivery.retry().await;
+            self.neglect(delivery);
+            return self.decide(replica, RETRY, delivery.retry()).await;
         }
 
         let guard = JobGuard(self, replica, delivery);
         sleep(run.duration(Duration::ZERO, SECOND / 12)).await;
         if role == WorkerRole::Slow && phase() == Phase::Faults && run.roll(4) == 0 {
+            self.neglect(delivery);
             // With the default settings, the longest jobs must extend their deliveries.
             for _ in 0..if is_shipped { 1 + run.roll(4) / 3 } else { 1 } {
                 let timeout = if is_shipped {
@@ -213,8 +245,10 @@ impl Jobs {
                     2 * ACK_TIMEOUT
                 };
                 sleep(run.duration(timeout / 4, timeout)).await;
-                drop(delivery.extend().await);
+                self.extend(replica, delivery).await;
             }
+        } else if run.roll(8) == 0 {
+            self.extend(replica, delivery).await;
         }
         std::mem::forget(guard);
         if let Some(holders) = self
@@ -232,19 +266,47 @@ impl Jobs {
 
         if delivery.message.is_poison() {
             // The default backoff would take four minutes.
-            delivery
-                .retry_after(run.duration(Duration::ZERO, SECOND / 4))
-                .await?;
+            let retry = delivery.retry_after(run.duration(Duration::ZERO, SECOND / 4));
+            self.decide(replica, RETRY, retry).await?;
         } else if is_shipped || run.roll(25) > 0 {
-            self.acknowledge(delivery).await?;
+            self.acknowledge(replica, delivery).await?;
+        } else {
+            self.neglect(delivery);
         }
         Ok(())
     }
 
-    async fn acknowledge(&self, delivery: &LogDelivery<LogMessage>) -> Result<(), LogError> {
+    fn neglect(&self, delivery: &LogDelivery<LogMessage>) {
+        self.neglected.borrow_mut().insert(delivery.message.id);
+    }
+
+    async fn extend(&self, replica: &Replica, delivery: &LogDelivery<LogMessage>) {
+        let actor = self.run.actor(replica);
+        let has_ended = |error: &_| {
+            matches!(error, LogError::Refused(LogRefusal::DeliveryEnded)) && delivery.is_expired()
+        };
+        let kind = kind_on(replica, EXTEND);
+        drop(actor.request(kind, delivery.extend(), has_ended).await);
+    }
+
+    async fn decide(
+        &self,
+        replica: &Replica,
+        kind: OperationKind,
+        decision: impl Future<Output = Result<(), LogError>>,
+    ) -> Result<(), LogError> {
+        let actor = self.run.actor(replica);
+        actor.perform(kind_on(replica, kind), decision).await
+    }
+
+    async fn acknowledge(
+        &self,
+        replica: &Replica,
+        delivery: &LogDelivery<LogMessage>,
+    ) -> Result<(), LogError> {
         // The host may crash after the acknowledgement has committed.
         self.processed.borrow_mut().insert(delivery.message.id);
-        let result = delivery.ack().await;
+        let result = self.decide(replica, ACK, delivery.ack()).await;
         tracing::debug!(delivery.offset, ?result, "message acknowledged");
         result
     }

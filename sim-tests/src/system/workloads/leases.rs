@@ -9,12 +9,13 @@ use std::time::Duration;
 use smalti_core::leases::{Lease, Leases};
 use smalti_core::{Network, select};
 use smalti_sim::{
-    AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, timeout, wait_for_phase,
+    AppResult, Control, Phase, Replica, Workload, phase, sleep, timeout, wait_for_phase,
 };
 
-use crate::system::run::{
-    Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, is_terminated, opening, serve,
-};
+use crate::system::attempts::OperationKind;
+use crate::system::contract::Dependency;
+use crate::system::excuses::count_operation;
+use crate::system::run::{Failure, POLL_INTERVAL, PerEpoch, SystemRun, is_server, opening, serve};
 use crate::system::{SECOND, SERVERS};
 
 /// The key of the lock. No presence key is zero.
@@ -22,13 +23,11 @@ const LOCK: u64 = 0;
 /// The first of the keys that are each acquired only once. All presence keys are lower.
 const PROBES: u64 = 1 << 32;
 const LEASES: &str = "leases";
-/// The TTL, unless the run uses the shipped settings.
-const TTL: Duration = Duration::from_secs(3);
-/// The time for which a fault can explain the loss of a lease. It is twice the default TTL.
-const AFTERMATH: Duration = Duration::from_secs(20);
-/// The highest mean latency for which the book recommends [`TTL`], which is then 25 round trips.
-/// The default TTL suffices for every network that the contract does not count as slow.
-const LATENCY_MAX: Duration = Duration::from_millis(60);
+/// The shortest TTL, which applies unless the run uses the shipped settings.
+const TTL_MIN: Duration = Duration::from_secs(3);
+
+const TURN: OperationKind = OperationKind::waiting("acquisition of the lock");
+const ACQUIRE: OperationKind = OperationKind::waiting("acquisition of a free key");
 
 pub(super) struct LeaseWorkload {
     run: SystemRun,
@@ -62,7 +61,8 @@ impl LeaseWorkload {
                 0 if phase() == Phase::Faults => run.duration(Duration::ZERO, SECOND),
                 _ => 3_600 * SECOND,
             };
-            let Some(Ok(lease)) = timeout(patience, lock()).await else {
+            let turn = run.actor(replica).perform(TURN, lock());
+            let Some(Ok(lease)) = timeout(patience, turn).await else {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
@@ -74,23 +74,16 @@ impl LeaseWorkload {
             let work = run.duration(SECOND / 10, SECOND);
             if timeout(work, lease.lost()).await.is_some() {
                 self.check_loss(replica);
+            } else {
+                count_operation(None);
             }
         }
     }
 
     /// Checks that a fault or the shutdown of the holder explains the loss of a lease.
     fn check_loss(&self, replica: &Replica) {
-        if !is_terminated(replica) {
-            let contract = self.run.contract();
-            let is_ttl_too_short =
-                !self.run.setup.has_shipped_settings && contract.mean_latency() > LATENCY_MAX;
-            assert!(
-                is_ttl_too_short || !contract.is_faultless_for(AFTERMATH),
-                "{} lost a lease without a fault",
-                replica.name()
-            );
-            reached("a running holder lost its lease");
-        }
+        let actor = self.run.actor(replica);
+        actor.excuse(Dependency::Session, self.run.elapsed(), "a lease was lost");
     }
 
     /// Acquires free keys. Unlike the lock, these never wait for the lease of a failed holder.
@@ -98,7 +91,14 @@ impl LeaseWorkload {
         wait_for_phase(Phase::Faults).await;
         loop {
             let began = self.run.elapsed();
-            if leases.lock(PROBES + self.run.unique()).await.is_ok() {
+            let lock = leases.lock(PROBES + self.run.unique());
+            if self
+                .run
+                .member(replica)
+                .perform(ACQUIRE, lock)
+                .await
+                .is_ok()
+            {
                 tracing::debug!(?began, "free key acquired");
                 self.run.record_progress(LEASES, replica);
             }
@@ -129,7 +129,12 @@ impl LeaseWorkload {
         let own = self.run.unique();
         let hold = async {
             loop {
-                if let Ok(lease) = leases.lock(own).await {
+                if let Ok(lease) = self
+                    .run
+                    .member(replica)
+                    .perform(ACQUIRE, leases.lock(own))
+                    .await
+                {
                     lease.lost().await;
                     self.check_loss(replica);
                 }
@@ -187,13 +192,14 @@ impl Workload for LeaseWorkload {
             if setup.has_shipped_settings {
                 builder
             } else {
-                builder.with_time_to_live(TTL)
+                // The book recommends at least 25 round trips.
+                builder.with_time_to_live(TTL_MIN.max(25 * 2 * setup.faults.links.latency.mean))
             }
         };
         serve(&replica, async {
             if !is_server(&replica) {
                 let connect = async || builder().client().await;
-                let leases = self.run.client(connect).await?;
+                let leases = self.run.client(&replica).connect(connect).await?;
                 return self
                     .take_turns(&replica, async || leases.lock(LOCK).await)
                     .await;
@@ -215,6 +221,7 @@ impl Workload for LeaseWorkload {
     }
 
     async fn healed(&self, control: &Control) -> AppResult {
+        self.run.settled(control).await;
         let servers = control.deployment(SERVERS).replicas();
         let is_accurate = || {
             let presence = self.presence.borrow();

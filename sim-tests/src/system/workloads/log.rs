@@ -17,6 +17,7 @@ use smalti_sim::{
 use super::jobs::{Jobs, WORKERS, WorkerRole};
 use super::log_filters::FilteredScans;
 use super::log_ids::IdLedger;
+use crate::system::attempts::{Actor, OperationKind};
 use crate::system::contract::Epoch;
 use crate::system::feed::Feed;
 use crate::system::run::{
@@ -31,6 +32,13 @@ const LOG: &str = "log";
 const BACKLOG_MAX: usize = 40;
 /// An upper bound for the stored size of a message without its padding.
 const MESSAGE_OVERHEAD: u64 = 512;
+
+const APPEND: OperationKind = OperationKind::command("append");
+const APPEND_MANY: OperationKind = OperationKind::command("append of a batch");
+const APPEND_WITH_ID: OperationKind = OperationKind::command("append with an id");
+pub(super) const APPEND_ONCE: OperationKind = OperationKind::command("numbered append");
+/// The workloads wait for the results of their queries.
+pub(super) const QUERY: OperationKind = OperationKind::query("query of a log").occasional();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum MessageId {
@@ -108,17 +116,16 @@ pub(super) struct LogWorkload {
     handles_dead_letters: Cell<bool>,
 }
 
-/// Returns whether a fault explains `error`, so that the operation should be retried.
-const fn is_transient(error: &LogError) -> bool {
-    matches!(error, LogError::Command(_) | LogError::Query(_))
-}
-
+/// Repeats an operation until it returns anything but the failure of a command or a query.
 pub(super) async fn retrying<T>(
+    actor: Actor<'_>,
+    kind: OperationKind,
     mut call: impl AsyncFnMut() -> Result<T, LogError>,
 ) -> Result<T, LogError> {
+    let is_final = |error: &LogError| !matches!(error, LogError::Command(_) | LogError::Query(_));
     loop {
-        match call().await {
-            Err(error) if is_transient(&error) => sleep(POLL_INTERVAL).await,
+        match actor.request(kind, call(), is_final).await {
+            Err(error) if !is_final(&error) => sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
@@ -249,7 +256,7 @@ impl LogWorkload {
                 .client()
                 .await
         };
-        let log = self.run.client(connect).await?;
+        let log = self.run.client(replica).connect(connect).await?;
         self.jobs.builder(&log).join().await?;
         let produce = async {
             self.produce(replica, &log).await?;
@@ -268,7 +275,7 @@ impl LogWorkload {
         let appends = futures_util::future::join3(
             self.append(replica, log),
             self.append_once(replica, log),
-            self.append_with_id(log),
+            self.append_with_id(replica, log),
         );
         appends.await.1?;
         self.stopped.borrow_mut().insert(replica.name().to_owned());
@@ -278,9 +285,15 @@ impl LogWorkload {
     /// Produces until the final phase, and then reports the state of the log.
     async fn audit(&self, replica: &Replica, log: &Log<LogMessage>) -> Failure {
         self.produce(replica, log).await?;
+        let actor = self.run.member(replica);
         loop {
-            let status = retrying(async || log.consumer_group_status(WORKERS).await).await?;
-            let end = retrying(async || log.offsets().await).await?.end;
+            let status = retrying(actor, QUERY, async || {
+                log.consumer_group_status(WORKERS).await
+            })
+            .await?;
+            let end = retrying(actor, QUERY, async || log.offsets().await)
+                .await?
+                .end;
             tracing::debug!(end, ?status, applied = %log.status().applied, "log audited");
             self.status.set(Some((end, status)));
             self.stats
@@ -302,10 +315,13 @@ impl LogWorkload {
                 .collect();
             let message = |id: &u64| self.submit(MessageId::Unique(*id));
             let log = message(&ids[0]).keyed(log);
+            let kind = if ids.len() == 1 { APPEND } else { APPEND_MANY };
+            let attempt = run.actor(replica).begin(kind);
             let results = match &ids[..] {
                 [id] => vec![log.append(message(id)).await],
                 _ => log.append_many(ids.iter().map(message)).await,
             };
+            attempt.end(&results, |_| false);
             let has_appended = results.iter().any(Result::is_ok);
             for (id, result) in ids.into_iter().zip(results) {
                 match result {
@@ -338,18 +354,20 @@ impl LogWorkload {
     /// can act as the same producer, as they do during a surge update.
     async fn append_once<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) -> AppResult {
         let run = &self.run;
+        let actor = run.actor(replica);
         let producer = server_index(replica.name()).map_or(0, |host| host.0 % 3);
         while phase() < Phase::Check {
             sleep(POLL_INTERVAL).await;
             // A loss resets the sequence numbers, so each epoch has its own producers.
             let Some(epoch) = run.epoch() else { continue };
             let name = format!("producer {producer} of epoch {epoch}");
-            let mut sequence = retrying(async || log.next_sequence(&name).await).await?;
+            let mut sequence =
+                retrying(actor, QUERY, async || log.next_sequence(&name).await).await?;
             while phase() < Phase::Check && run.is_protected(Some(epoch)) {
                 let id = MessageId::Numbered(epoch, producer, sequence);
                 let log = self.submit(id).keyed(log);
                 let append = async || log.append_once(&name, sequence, LogMessage::new(id)).await;
-                let appended = match retrying(append).await {
+                let appended = match retrying(actor, APPEND_ONCE, append).await {
                     Err(LogError::Refused(_)) if !run.is_protected(Some(epoch)) => break,
                     result => result?,
                 };
@@ -368,7 +386,7 @@ impl LogWorkload {
     }
 
     /// Appends requests that all hosts repeat for 20 s, which exceeds some duplicate windows.
-    async fn append_with_id<A>(&self, log: &Log<LogMessage, A>) {
+    async fn append_with_id<A>(&self, replica: &Replica, log: &Log<LogMessage, A>) {
         let run = &self.run;
         while phase() < Phase::Check {
             let epoch = run.epoch();
@@ -381,10 +399,8 @@ impl LogWorkload {
             let message = self.submit(id);
             let log = message.keyed(log);
             // A loss can remove ids, so each epoch has its own.
-            match log
-                .append_with_id(format!("{epoch:?} {request}"), message)
-                .await
-            {
+            let append = log.append_with_id(format!("{epoch:?} {request}"), message);
+            match run.actor(replica).perform(APPEND_WITH_ID, append).await {
                 Ok(appended) => {
                     if let Some(mut requests) = self.requests.since(run, epoch) {
                         let window = self.retention.duplicate_window;

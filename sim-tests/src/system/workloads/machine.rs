@@ -17,12 +17,17 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, wait_for_phase};
 
 use crate::system::SECOND;
+use crate::system::attempts::{Actor, OperationKind};
 use crate::system::feed::Feed;
 use crate::system::run::{Failure, SystemRun, TimerLedger, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
 use crate::values::Payload;
 
 pub(in crate::system) const MACHINE: &str = "machine";
+
+const EXECUTE: OperationKind = OperationKind::command("command of the state machine");
+const EXECUTE_IN_TERM: OperationKind = OperationKind::command("command for one term");
+const QUERY: OperationKind = OperationKind::query("query of the state machine");
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Reserve {
@@ -158,6 +163,7 @@ impl MachineWorkload {
         }
         let group = opening(replica, builder.join()).await?;
         group.when().online().await?;
+        let actor = self.run.member(replica);
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
@@ -178,15 +184,14 @@ impl MachineWorkload {
                         group.execute_in_term(term, command)
                     };
                     let execute = async |all: Vec<_>| join_all(all.into_iter().map(in_term)).await;
-                    self.execute(replica, V, execute).await;
+                    self.execute(actor, EXECUTE_IN_TERM, V, execute).await;
                 }
                 1.. if phase() < Phase::Check => {
-                    self.execute(replica, V, async |all| group.execute_many(all).await)
+                    self.execute(actor, EXECUTE, V, async |all| group.execute_many(all).await)
                         .await;
                 }
                 _ => {
-                    self.read(replica, group.query((), Consistency::Strong))
-                        .await;
+                    self.read(actor, group.query((), Consistency::Strong)).await;
                 }
             }
         }
@@ -200,16 +205,17 @@ impl MachineWorkload {
                 .client()
                 .await
         };
-        let client = self.run.client(connect).await?;
+        let actor = self.run.client(replica);
+        let client = actor.connect(connect).await?;
         let execute =
             async |all: Vec<_>| join_all(all.into_iter().map(|it| client.execute(it))).await;
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
             match self.run.roll(3) {
-                1.. if phase() < Phase::Check => self.execute(replica, 0, execute).await,
+                1.. if phase() < Phase::Check => self.execute(actor, EXECUTE, 0, execute).await,
                 _ => {
-                    self.read(replica, client.query((), Consistency::Strong))
+                    self.read(actor, client.query((), Consistency::Strong))
                         .await;
                 }
             }
@@ -250,7 +256,8 @@ impl MachineWorkload {
 
     async fn execute(
         &self,
-        replica: &Replica,
+        actor: Actor<'_>,
+        kind: OperationKind,
         version: u32,
         execute_many: impl AsyncFn(Vec<Reserve>) -> Vec<Result<Executed<u64>, CommandError<Reserve>>>,
     ) {
@@ -267,7 +274,14 @@ impl MachineWorkload {
             .iter()
             .filter_map(|it| Some((it.id.0, it.expires_in?)))
             .collect();
+        let attempt = actor.begin(kind);
         let results = execute_many(commands).await;
+        let is_refusal = |error: &CommandError<Reserve>| match error {
+            CommandError::NotLeader(_) => kind == EXECUTE_IN_TERM,
+            CommandError::IncompatibleVersion { command, .. } => command.note.is_some(),
+            _ => false,
+        };
+        attempt.end(&results, is_refusal);
         assert_eq!(results.len(), ids.len(), "a command has no result");
         for ((id, is_new), result) in ids.into_iter().zip(is_new).zip(results) {
             match result {
@@ -286,7 +300,7 @@ impl MachineWorkload {
                     if let Some(mut sequence) = self.feed.sequence.since(run, epoch) {
                         sequence.record(output, Notice::Reserved(id));
                     }
-                    run.record_progress(MACHINE, replica);
+                    run.record_progress(MACHINE, actor.replica);
                 }
                 Err(error) => {
                     if matches!(error, CommandError::IncompatibleVersion { .. }) {
@@ -300,14 +314,14 @@ impl MachineWorkload {
 
     async fn read(
         &self,
-        replica: &Replica,
+        actor: Actor<'_>,
         query: impl Future<Output = Result<Queried<Reservations>, QueryError>>,
     ) {
         let run = &self.run;
         let is_final = phase() == Phase::Check;
         let read = StrongRead::begin(run);
         let began = run.elapsed();
-        let Ok(queried) = query.await else {
+        let Ok(queried) = actor.perform(QUERY, query).await else {
             return;
         };
         let state = queried.result;
@@ -325,7 +339,7 @@ impl MachineWorkload {
         if is_final {
             self.finals
                 .borrow_mut()
-                .insert(replica.name().to_owned(), state);
+                .insert(actor.replica.name().to_owned(), state);
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::{
-    Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watch, Writer,
+    Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watch, WriteError, Writer,
 };
 use smalti_core::groups::{Generation, GenerationChangeCause, Index, Version};
 use smalti_core::{Error, Network, select};
@@ -22,6 +22,7 @@ use smalti_sim::{
 };
 
 use crate::system::SECOND;
+use crate::system::attempts::{Actor, OperationKind};
 use crate::system::contract::Epoch;
 use crate::system::run::{Failure, SystemRun, TimerLedger, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead};
@@ -29,6 +30,14 @@ use crate::values::Payload;
 
 const MAP: &str = "map";
 const REGISTERS: u64 = 3;
+
+const WRITE: OperationKind = OperationKind::command("write to the map");
+const UPDATE: OperationKind = OperationKind::command("update of the map");
+const SWAP: OperationKind = OperationKind::command("compare-and-swap in the map");
+const BATCH: OperationKind = OperationKind::command("batch of the map");
+const TTL_WRITE: OperationKind = OperationKind::command("write with a TTL");
+const READ: OperationKind = OperationKind::query("strong read of the map");
+const GET: OperationKind = OperationKind::query("read of one key");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum MapKey {
@@ -77,13 +86,13 @@ fn apply(contents: &mut PlainMap, changes: Vec<MapChange<MapKey, Payload>>) {
     }
 }
 
-async fn read_member(map: &Reader<Entries>) -> MapRead {
-    let view = map.strong().await.ok()?;
+async fn read_member(actor: Actor<'_>, map: &Reader<Entries>) -> MapRead {
+    let view = actor.perform(READ, map.strong()).await.ok()?;
     Some((view.version(), plain(&view)))
 }
 
-async fn read_client(map: &CollectionClient<Entries>) -> MapRead {
-    let all = map.range(.., usize::MAX).await.ok()?;
+async fn read_client(actor: Actor<'_>, map: &CollectionClient<Entries>) -> MapRead {
+    let all = actor.perform(READ, map.range(.., usize::MAX)).await.ok()?;
     let contents = all.result.iter().map(|(key, value)| (*key, value.0));
     Some((all.version, contents.collect()))
 }
@@ -144,17 +153,20 @@ impl MapWorkload {
     ) -> Failure {
         let client = ClientId(self.run.unique() as u32);
         let mut seen = None;
+        let actor = self.run.member(replica);
         let local = async |key| map.get(&key);
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
             self.check_recoveries(map);
             let written = match (writer.filter(|_| phase() < Phase::Check), self.run.roll(10)) {
-                (Some(writer), 0..=3) => self.write_register(client, writer, local).await,
-                (Some(writer), 4) => self.write_pair(writer, local).await,
-                (Some(writer), 5) => self.write_session(writer).await,
+                (Some(writer), 0..=3) => self.write_register(actor, client, writer, local).await,
+                (Some(writer), 4) => self.write_pair(actor, writer, local).await,
+                (Some(writer), 5) => self.write_session(actor, writer).await,
                 _ => {
-                    let read = self.read(client, replica.name(), read_member(map)).await;
+                    let read = self
+                        .read(client, replica.name(), read_member(actor, map))
+                        .await;
                     assert!(!regresses(seen, read), "a strong read is stale");
                     continue;
                 }
@@ -177,19 +189,24 @@ impl MapWorkload {
     }
 
     /// Like `operate`, but through a gateway.
-    async fn operate_as_client(&self, name: &str, map: &CollectionClient<Entries>) -> Failure {
+    async fn operate_as_client(
+        &self,
+        actor: Actor<'_>,
+        name: &str,
+        map: &CollectionClient<Entries>,
+    ) -> Failure {
         let client = ClientId(self.run.unique() as u32);
         let mut seen = None;
-        let remote = async |key| map.get(&key).await.ok()?;
+        let remote = async |key| actor.perform(GET, map.get(&key)).await.ok()?;
         let mut gateway = map.peer();
         wait_for_phase(Phase::Faults).await;
         loop {
             self.run.pause().await;
             let version = match (phase() < Phase::Check, self.run.roll(10)) {
-                (true, 0..=3) => self.write_register(client, map, remote).await,
-                (true, 4) => self.write_pair(map, remote).await,
-                (true, 5) => self.write_session(map).await,
-                _ => self.read(client, name, read_client(map)).await,
+                (true, 0..=3) => self.write_register(actor, client, map, remote).await,
+                (true, 4) => self.write_pair(actor, map, remote).await,
+                (true, 5) => self.write_session(actor, map).await,
+                _ => self.read(client, name, read_client(actor, map)).await,
             };
             assert!(
                 !regresses(seen, version),
@@ -204,6 +221,7 @@ impl MapWorkload {
 
     async fn write_register<A>(
         &self,
+        actor: Actor<'_>,
         client: ClientId,
         map: &Writer<Entries, A>,
         get: impl AsyncFn(MapKey) -> Option<Payload>,
@@ -226,26 +244,26 @@ impl MapWorkload {
         let done = |version| (version, RegisterOutput::Done);
         let result = match op {
             RegisterOp::Write(None) => {
-                let write = map.remove(key).await;
+                let write = actor.perform(WRITE, map.remove(key)).await;
                 write.map(|write| done(write.version)).map_err(Error::from)
             }
             RegisterOp::Write(_) => {
-                let write = map.insert(key, Payload(value)).await;
+                let write = actor.perform(WRITE, map.insert(key, Payload(value))).await;
                 write.map(|write| done(write.version)).map_err(Error::from)
             }
             _ if run.roll(2) == 0 => {
                 let old = expected.map(Payload);
                 let new = Some(Payload(value));
-                let update = map
-                    .update(key, move |now| if now == old { new } else { now })
-                    .await;
+                let update = map.update(key, move |now| if now == old { new } else { now });
+                let update = actor.perform(UPDATE, update).await;
                 let swapped =
                     update.map(|it| (it.version, RegisterOutput::Swapped(it.output == new)));
                 swapped.map_err(Error::from)
             }
             _ => {
                 let swap = map.compare_exchange(key, expected.map(Payload), Some(Payload(value)));
-                swap.await.map_err(Error::from).map(|result| match result {
+                let swap = actor.perform(SWAP, swap).await;
+                swap.map_err(Error::from).map(|result| match result {
                     Ok(write) => (write.version, RegisterOutput::Swapped(true)),
                     Err(write) => (write.version, RegisterOutput::Swapped(false)),
                 })
@@ -269,6 +287,7 @@ impl MapWorkload {
 
     async fn write_pair<A>(
         &self,
+        actor: Actor<'_>,
         map: &Writer<Entries, A>,
         get: impl AsyncFn(MapKey) -> Option<Payload>,
     ) -> Option<Version> {
@@ -277,10 +296,16 @@ impl MapWorkload {
         batch.insert(MapKey::Pair(false), value);
         batch.require(MapKey::Pair(true), get(MapKey::Pair(true)).await);
         batch.insert(MapKey::Pair(true), value);
-        Some(map.commit(batch).await.ok()?.version)
+        let is_refusal = |error: &_| matches!(error, WriteError::ConditionFailed { .. });
+        let committed = actor.request(BATCH, map.commit(batch), is_refusal).await;
+        Some(committed.ok()?.version)
     }
 
-    async fn write_session<A>(&self, map: &Writer<Entries, A>) -> Option<Version> {
+    async fn write_session<A>(
+        &self,
+        actor: Actor<'_>,
+        map: &Writer<Entries, A>,
+    ) -> Option<Version> {
         let run = &self.run;
         let epoch = self.run.epoch();
         let id = run.unique();
@@ -288,7 +313,7 @@ impl MapWorkload {
         // A clock runs at most 1 % fast, and the time of the run lags by at most one step.
         let expiry = run.now() + (ttl * 98 / 100).saturating_sub(SECOND / 50);
         let write = map.insert_with_ttl(MapKey::Session(id), Payload(id), ttl);
-        let version = write.await.ok()?.version;
+        let version = actor.perform(TTL_WRITE, write).await.ok()?.version;
         let confirmation = Confirmation::new(run, epoch, Some(version.generation));
         self.sessions
             .borrow_mut()
@@ -455,7 +480,7 @@ impl MapWorkload {
             (opening(replica, builder.online_reader()).await?, None)
         };
         let watch_range = |keys| map.watch_range(keys, None);
-        let read = async || read_member(&map).await;
+        let read = async || read_member(self.run.member(replica), &map).await;
         select! {
             failure = self.operate(replica, &map, writer.as_ref()) => failure,
             failure = self.watch(replica.name(), |since| map.watch(since)) => failure,
@@ -471,12 +496,13 @@ impl MapWorkload {
                 .client()
                 .await
         };
-        let map = self.run.client(connect).await?;
+        let actor = self.run.client(replica);
+        let map = actor.connect(connect).await?;
         let name = client_name(replica.name());
         let watch_range = |keys| map.watch_range(keys, None);
-        let read = async || read_client(&map).await;
+        let read = async || read_client(actor, &map).await;
         select! {
-            failure = self.operate_as_client(&name, &map) => failure,
+            failure = self.operate_as_client(actor, &name, &map) => failure,
             failure = self.watch(&name, |since| map.watch(since)) => failure,
             failure = self.catch_up(&name, watch_range, read) => failure,
         }

@@ -16,11 +16,10 @@ mod log_ids;
 mod machine;
 mod map;
 pub(super) mod outages;
-pub(super) mod ownership;
 mod queues;
 pub(super) mod space;
 mod streams;
-mod workers;
+pub(super) mod workers;
 
 use smalti_core::collections::{PriorityQueue, Set, Vec};
 use smalti_sim::Simulation;
@@ -44,7 +43,6 @@ pub(super) enum Feature {
     Tenants,
     Versions,
     Backups,
-    Ownership,
     Intrusion,
     Cells,
     /// Rejects the writes of the other features, and is therefore not in [`Self::ALL`].
@@ -62,7 +60,7 @@ pub(super) enum Feature {
 }
 
 impl Feature {
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Map,
         Self::Queue,
         Self::Log,
@@ -73,10 +71,17 @@ impl Feature {
         Self::Tenants,
         Self::Versions,
         Self::Backups,
-        Self::Ownership,
         Self::Intrusion,
         Self::Cells,
     ];
+
+    /// Returns whether the workload is so expensive to simulate that it needs a small cluster.
+    pub(super) const fn is_expensive(self) -> bool {
+        matches!(
+            self,
+            Self::Space | Self::Clients | Self::Workers | Self::Bursts | Self::Outage
+        )
+    }
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
         match self {
@@ -96,7 +101,6 @@ impl Feature {
             Self::Tenants => simulation.workload(DynamicWorkload::new(run, TENANTS)),
             Self::Versions => simulation.workload(DynamicWorkload::new(run, SEGMENTS)),
             Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
-            Self::Ownership => simulation.workload(ownership::OwnershipWorkload::new(run)),
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
             Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),

@@ -11,7 +11,7 @@ use smalti_core::logs::{GroupConsumer, Log};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
 
-use super::log::retrying;
+use super::log::{APPEND_ONCE, retrying};
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, serve};
 use crate::system::{SECOND, SERVERS};
 
@@ -80,7 +80,8 @@ impl OutageWorkload {
         }
     }
 
-    async fn node(&self, network: &Network, host: &str) -> Failure {
+    async fn node(&self, network: &Network, replica: &Replica) -> Failure {
+        let host = replica.name();
         wait_for_phase(Phase::Check).await;
         let count = loop {
             match self.workers.get().and_then(|it| it.get(host)) {
@@ -95,7 +96,8 @@ impl OutageWorkload {
         let append = async |index: u32| {
             let producer = format!("{host} {index}");
             for job in 0..self.jobs_per_worker.into() {
-                retrying(async || log.append_once(&producer, job, job).await).await?;
+                let append = async || log.append_once(&producer, job, job).await;
+                retrying(self.run.member(replica), APPEND_ONCE, append).await?;
             }
             AppResult::Ok(())
         };
@@ -113,14 +115,14 @@ impl Workload for OutageWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        serve(&replica, self.node(&network, replica.name())).await
+        serve(&replica, self.node(&network, &replica)).await
     }
 
     async fn check(&self, control: &Control) -> AppResult {
         let run = &self.run;
         // Loss and jitter would add an unknown time to each job.
         let latency = run.duration(SECOND / 1_000, SECOND / 50);
-        control.links(LinkFaults::constant(latency));
+        run.set_all_links(control, LinkFaults::constant(latency));
         let servers = control.deployment(SERVERS).replicas();
         let largest = &servers[run.roll(servers.len() as u64) as usize];
         let choose = |server: &String| {

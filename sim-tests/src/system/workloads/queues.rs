@@ -11,11 +11,16 @@ use smalti_core::groups::Version;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, wait_for_phase};
 
 use crate::system::SERVERS;
+use crate::system::attempts::OperationKind;
 use crate::system::run::{Failure, SystemRun, is_server, opening, serve};
 use crate::system::writes::{Confirmation, StrongRead, WriteLedger};
 use crate::values::Payload;
 
 const QUEUE: &str = "queue";
+
+const PUT: OperationKind = OperationKind::command("insertion into the queue");
+const TAKE: OperationKind = OperationKind::command("removal from the queue");
+const READ: OperationKind = OperationKind::query("strong read of the queue");
 
 type Written<T> = Result<(Version, T), smalti_core::Error>;
 
@@ -122,13 +127,13 @@ impl<C: QueueKind> QueueWorkload<C> {
             self.run.pause().await;
             match self.run.roll(10) {
                 _ if phase() == Phase::Check => {
-                    if self.read(&queue).await {
+                    if self.read(replica, &queue).await {
                         self.readers.borrow_mut().insert(replica.name().to_owned());
                     }
                 }
                 0..=3 => self.put(replica, &queue).await,
                 4..=6 => self.take(replica, &queue).await,
-                _ => drop(self.read(&queue).await),
+                _ => drop(self.read(replica, &queue).await),
             }
         }
     }
@@ -137,7 +142,7 @@ impl<C: QueueKind> QueueWorkload<C> {
         let run = &self.run;
         let id = self.run.unique();
         let epoch = self.run.epoch();
-        match C::put(queue, id).await {
+        match run.member(replica).perform(PUT, C::put(queue, id)).await {
             Ok((version, ())) => {
                 let confirmation = Confirmation::new(run, epoch, Some(version.generation));
                 self.puts.confirm(id, confirmation);
@@ -151,7 +156,7 @@ impl<C: QueueKind> QueueWorkload<C> {
         let run = &self.run;
         let epoch = self.run.epoch();
         self.open_takes.set(self.open_takes.get() + 1);
-        match C::take(queue).await {
+        match run.member(replica).perform(TAKE, C::take(queue)).await {
             Ok((version, Some(id))) => {
                 let generation = Some(version.generation);
                 self.puts.observe(id);
@@ -173,10 +178,10 @@ impl<C: QueueKind> QueueWorkload<C> {
     }
 
     /// Checks the result of a strong read, and returns whether the read has succeeded.
-    async fn read(&self, queue: &Writer<C>) -> bool {
+    async fn read(&self, replica: &Replica, queue: &Writer<C>) -> bool {
         let run = &self.run;
         let read = StrongRead::begin(run);
-        let Ok(view) = queue.strong().await else {
+        let Ok(view) = run.member(replica).perform(READ, queue.strong()).await else {
             return false;
         };
         let generation = view.version().map(|version| version.generation);

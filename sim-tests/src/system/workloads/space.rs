@@ -19,6 +19,7 @@ use smalti_sim::disk::DiskFaults;
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
 
 use crate::system::SECOND;
+use crate::system::attempts::OperationKind;
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, is_server, opening, serve};
 
 const MAPS: [&str; 3] = ["files/0", "files/1", "files/2"];
@@ -30,6 +31,13 @@ const REMOVALS: &str = "files, by removing";
 const LOCKS: &str = "locks";
 const ACKS: &str = "journal, by acknowledging";
 const WRITES: &str = "files or the journal";
+
+// The workload itself requires all but the backups to succeed on each server.
+const WRITE: OperationKind = OperationKind::command("write on a small disk").occasional();
+const READ: OperationKind = OperationKind::query("read on a small disk").occasional();
+const REMOVE: OperationKind = OperationKind::command("removal on a small disk").occasional();
+const LOCK: OperationKind = OperationKind::waiting("lock on a small disk").occasional();
+const BACKUP: OperationKind = OperationKind::waiting("backup on a full disk").occasional();
 
 // The range of a volume's size in bytes.
 const CAPACITY_MIN: u64 = 10 << 20;
@@ -142,26 +150,22 @@ impl SpaceWorkload {
             });
             let value = Bytes::from(vec![1; len as usize]);
             let map = &handles.maps[run.roll(self.maps) as usize];
-            let written: Result<(), smalti_core::Error> = if run.roll(100) < self.log_percent {
-                handles
-                    .journal
-                    .append(value)
-                    .await
-                    .map(drop)
-                    .map_err(Into::into)
-            } else {
-                map.insert(run.unique(), value)
-                    .await
-                    .map(drop)
-                    .map_err(Into::into)
+            let write = async {
+                if run.roll(100) < self.log_percent {
+                    handles.journal.append(value).await?;
+                } else {
+                    map.insert(run.unique(), value).await?;
+                }
+                Ok(())
             };
-            match written {
+            let is_full = |error: &smalti_core::Error| error.kind() == ErrorKind::LimitExceeded;
+            match run.member(replica).request(WRITE, write, is_full).await {
                 Ok(()) if stage < SpaceStage::Removing => continue,
                 Ok(()) => {
                     self.refilled.set(self.refilled.get() + len);
                     run.record_progress(WRITES, replica);
                 }
-                Err(error) if error.kind() == ErrorKind::LimitExceeded => {
+                Err(error) if is_full(&error) => {
                     reached(REJECTED);
                     self.stage.set(self.stage.get().max(SpaceStage::Full));
                 }
@@ -174,7 +178,8 @@ impl SpaceWorkload {
     async fn read(&self, replica: &Replica, maps: &[Writer<Files>]) -> Failure {
         loop {
             let map = &maps[self.run.roll(maps.len() as u64) as usize];
-            if map.strong().await.is_ok() {
+            let actor = self.run.member(replica);
+            if actor.perform(READ, map.strong()).await.is_ok() {
                 self.run.record_progress(READS, replica);
             }
             self.run.pause().await;
@@ -184,7 +189,12 @@ impl SpaceWorkload {
     async fn remove(&self, replica: &Replica, maps: &[Writer<Files>]) -> Failure {
         loop {
             let map = &maps[self.run.roll(maps.len() as u64) as usize];
-            if map.remove(self.run.unique()).await.is_ok() {
+            let actor = self.run.member(replica);
+            if actor
+                .perform(REMOVE, map.remove(self.run.unique()))
+                .await
+                .is_ok()
+            {
                 self.run.record_progress(REMOVALS, replica);
             }
             self.run.pause().await;
@@ -194,7 +204,12 @@ impl SpaceWorkload {
     async fn lock(&self, replica: &Replica, locks: &Leases<String>) -> Failure {
         loop {
             let key = format!("{:KEY_LEN$}", self.run.unique());
-            if let Ok(lease) = locks.lock(key).await {
+            if let Ok(lease) = self
+                .run
+                .member(replica)
+                .perform(LOCK, locks.lock(key))
+                .await
+            {
                 self.run.record_progress(LOCKS, replica);
                 lease.release().await;
             }
@@ -243,13 +258,18 @@ impl SpaceWorkload {
     }
 
     /// Checks that a restore is refused before it starts if it cannot fit.
-    async fn restore(&self, network: &Network, map: &Writer<Files>) -> Failure {
+    async fn restore(&self, network: &Network, replica: &Replica, map: &Writer<Files>) -> Failure {
         let is_full = || network.metrics().read().disk.is_some_and(|it| it.is_full);
         loop {
             sleep(self.run.duration(10 * SECOND, 80 * SECOND)).await;
+            if !is_full() {
+                continue;
+            }
             let admin = network.admin();
             let mut bytes = Vec::new();
-            let has_backup = is_full() && admin.backup(map.group_id(), &mut bytes).await.is_ok();
+            let actor = self.run.member(replica);
+            let backup = admin.backup(map.group_id(), &mut bytes);
+            let has_backup = actor.perform(BACKUP, backup).await.is_ok();
             if has_backup && bytes.len() as u64 > self.capacity / 8 && is_full() {
                 let backup = Backup::open(&bytes[..]).await?;
                 let result = admin.restore(map.group_id(), backup).await;
@@ -309,7 +329,7 @@ impl Workload for SpaceWorkload {
                 failure = self.remove(&replica, &handles.maps) => failure,
                 failure = self.lock(&replica, &handles.locks) => failure,
                 failure = self.free(&replica, &handles) => failure,
-                failure = self.restore(&network, &handles.maps[0]) => failure,
+                failure = self.restore(&network, &replica, &handles.maps[0]) => failure,
             }
         };
         serve(&replica, async {

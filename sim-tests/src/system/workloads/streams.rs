@@ -12,6 +12,7 @@ use smalti_core::{Network, select};
 use smalti_sim::{AppResult, Control, Phase, Replica, Workload, phase, reached, sleep};
 use tokio::task::coop::unconstrained;
 
+use crate::system::contract::Dependency;
 use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
@@ -26,6 +27,24 @@ struct Sample {
     number: Payload,
     /// The number modulo [`TOPICS`].
     topic: u64,
+}
+
+/// The time at which a consumer has received its latest message from each process.
+#[derive(Default)]
+struct Arrivals(BTreeMap<u64, Duration>);
+
+impl Arrivals {
+    /// Checks that a fault since the previous message explains the `gap` before `sample`. The
+    /// consumers are never so slow that a producer would drop them.
+    fn record(&mut self, run: &SystemRun, replica: &Replica, sample: &Sample, gap: u64) {
+        let previous = self.0.insert(sample.process, run.elapsed());
+        if gap > 0 {
+            let since = previous.expect("a gap follows a message");
+            let outcome = format_args!("a consumer has missed {gap} messages before {sample:?}");
+            run.actor(replica)
+                .excuse(Dependency::Connection, since, outcome);
+        }
+    }
 }
 
 pub(super) struct StreamWorkload {
@@ -104,6 +123,7 @@ impl StreamWorkload {
             let mut events = consumer.events();
             // The reported losses of each producer that no gap has used up yet.
             let mut reported = BTreeMap::<PeerId, u64>::new();
+            let mut arrivals = Arrivals::default();
             // Only a consumer of a history can be replaced without a gap.
             while !self.has_history || run.roll(200) > 0 {
                 // The report of a gap must be handled before the following message, even if the
@@ -119,7 +139,8 @@ impl StreamWorkload {
                     },
                     received = consumer.recv_with_meta() => received.ok_or("the consumer has stopped")?,
                 };
-                self.record(host, &sample, reported.entry(meta.producer).or_default());
+                let gap = self.record(host, &sample, reported.entry(meta.producer).or_default());
+                arrivals.record(run, replica, &sample, gap);
                 if meta.producer != network.local().id() {
                     run.record_progress(STREAM, replica);
                 }
@@ -134,7 +155,8 @@ impl StreamWorkload {
 
     /// Consumes random topics with one consumer after another. Each consumer must receive only its
     /// topics, and must report every message of them that it misses.
-    async fn consume_topics(&self, network: &Network, host: &str) -> Failure {
+    async fn consume_topics(&self, network: &Network, replica: &Replica) -> Failure {
+        let host = replica.name();
         let run = &self.run;
         let is = |topic: u64| Criteria::field("topic").is(topic);
         loop {
@@ -153,6 +175,7 @@ impl StreamWorkload {
             let mut events = consumer.events();
             let mut reported = BTreeMap::<PeerId, u64>::new();
             let mut last = BTreeMap::<u64, u64>::new();
+            let mut arrivals = Arrivals::default();
             while run.roll(30) > 0 {
                 let (sample, meta) = select! {
                     event = unconstrained(events.recv()) => {
@@ -184,14 +207,15 @@ impl StreamWorkload {
                     "{host} lost {gap} messages of {topics:?} before {sample:?}"
                 );
                 *reported -= gap;
+                arrivals.record(run, replica, &sample, gap);
             }
             drop(consumer);
             run.pause().await;
         }
     }
 
-    /// Checks that a message is in order, and that any gap before it was reported.
-    fn record(&self, host: &str, sample: &Sample, reported: &mut u64) {
+    /// Checks that a message is in order, and that any gap before it was reported. Returns the gap.
+    fn record(&self, host: &str, sample: &Sample, reported: &mut u64) -> u64 {
         let Payload(number) = sample.number;
         let mut received = self.received.borrow_mut();
         let processes = received.entry(host.to_owned()).or_default();
@@ -210,6 +234,7 @@ impl StreamWorkload {
         );
         *reported -= gap;
         *next = number + 1;
+        gap
     }
 
     /// Returns the hosts that lack messages from `sent`, each with the server that has sent them.
@@ -246,8 +271,8 @@ impl Workload for StreamWorkload {
         serve(&replica, async {
             select! {
                 failure = self.consume(&network, &replica) => failure,
-                failure = self.consume_topics(&network, host) => failure,
-                failure = self.consume_topics(&network, host) => failure,
+                failure = self.consume_topics(&network, &replica) => failure,
+                failure = self.consume_topics(&network, &replica) => failure,
                 failure = produce => failure,
             }
         })

@@ -8,13 +8,18 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::system::setup::pick;
 use futures_util::future::try_join_all;
+use rand_chacha::ChaCha8Rng;
 use smalti_core::Network;
 use smalti_core::logs::{Log, LogDelivery, LogError};
-use smalti_sim::{AppResult, Control, Phase, Replica, Workload, sleep, wait_for_phase};
+use smalti_sim::rng::below;
+use smalti_sim::{AppResult, Control, Phase, Replica, Workload, reached, sleep, wait_for_phase};
 
-use super::log::retrying;
+use super::log::{APPEND_ONCE, QUERY, retrying};
 use crate::system::SECOND;
+use crate::system::attempts::Actor;
+use crate::system::excuses::{SICK_LEADER, SLOWNESS, count_operation};
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, is_server, serve};
 
 const LOG: &str = "backlog";
@@ -22,6 +27,67 @@ const GROUP: &str = "workers";
 const ATTEMPTS_MAX: u32 = 10;
 /// A node counts as active until its next renewal, which is due every 3.3 s.
 const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// The number of messages of one key that a sick worker on the leader can delay beyond the end of
+/// a run.
+const HOT_KEY_LEN: usize = 30;
+
+/// The node whose workers fail each message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::system) enum SickNode {
+    None,
+    /// The node that joins the consumer group first.
+    First,
+    /// The same node, unless it leads the log.
+    FirstUnlessLeader,
+}
+
+/// The messages and the behaviour of the workers.
+#[derive(Clone, Debug)]
+pub(in crate::system) struct BacklogSetup {
+    pub(in crate::system) job_length: Duration,
+    pub(in crate::system) batch: usize,
+    pub(in crate::system) acks_first: bool,
+    pub(in crate::system) max_pending: u32,
+    pub(in crate::system) sick_node: SickNode,
+    /// The key of each message.
+    pub(in crate::system) keys: Vec<Option<u8>>,
+    /// The indexes of the messages whose attempts all fail.
+    pub(in crate::system) poison: Vec<usize>,
+    /// The indexes of the messages whose first attempt fails.
+    pub(in crate::system) flaky: Vec<usize>,
+}
+
+impl BacklogSetup {
+    pub(in crate::system) fn random(rng: &mut ChaCha8Rng) -> Self {
+        let millis = pick(rng, &[10, 100, 1_000, 10_000, 90_000]);
+        let count = (60_000 / millis).clamp(5, 80) as usize;
+        let skew = below(rng, 3);
+        let key = |index| match skew {
+            0 => None,
+            1 if index < count / 2 => Some(0),
+            _ => Some(below(rng, 20) as u8).filter(|key| *key > 2),
+        };
+        let keys = Vec::from_iter((0..count).map(key));
+        let has_hot_key = keys.iter().filter(|key| **key == Some(0)).count() >= HOT_KEY_LEN;
+        Self {
+            job_length: Duration::from_millis(millis),
+            batch: pick(rng, &[1, 4, 64]),
+            acks_first: below(rng, 2) == 0,
+            max_pending: pick(rng, &[8, 4_096]),
+            sick_node: match below(rng, 2) {
+                0 => SickNode::None,
+                _ if has_hot_key => SickNode::FirstUnlessLeader,
+                _ => SickNode::First,
+            },
+            keys,
+            poison: (0..count).filter(|_| below(rng, 20) == 0).collect(),
+            flaky: (0..count)
+                .filter(|_| below(rng, 8) == 0 && millis < 60_000)
+                .collect(),
+        }
+    }
+}
 
 /// The model of a message, whose value is its index.
 #[derive(Debug, Default)]
@@ -48,11 +114,7 @@ struct ModelNode {
 
 pub(super) struct WorkerWorkload {
     run: SystemRun,
-    length: Duration,
-    batch: usize,
-    acks_first: bool,
-    max_pending: u32,
-    has_sick_node: bool,
+    setup: BacklogSetup,
     jobs: RefCell<Vec<ModelJob>>,
     /// The hosts in the order in which they have joined. The first one appends the messages.
     hosts: RefCell<Vec<String>>,
@@ -64,28 +126,16 @@ pub(super) struct WorkerWorkload {
 
 impl WorkerWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
-        let pick = |choices: &[u64]| choices[run.roll(choices.len() as u64) as usize];
-        let millis = pick(&[10, 100, 1_000, 10_000, 90_000]);
-        let batch = pick(&[1, 4, 64]);
-        let count = (60_000 / millis).clamp(5, 80);
-        let skew = run.roll(3);
-        let job = |index: u64| ModelJob {
-            key: match skew {
-                0 => None,
-                1 if index < count / 2 => Some(0),
-                _ => Some(run.roll(20) as u8).filter(|key| *key > 2),
-            },
-            is_poison: run.roll(20) == 0,
-            is_flaky: run.roll(8) == 0 && millis < 60_000,
+        let setup = run.setup.backlog.clone().expect("the run has a backlog");
+        let job = |(index, key): (usize, &Option<u8>)| ModelJob {
+            key: *key,
+            is_poison: setup.poison.contains(&index),
+            is_flaky: setup.flaky.contains(&index),
             ..ModelJob::default()
         };
         Self {
-            length: Duration::from_millis(millis),
-            batch: batch as usize,
-            acks_first: run.roll(2) == 0,
-            max_pending: pick(&[8, 4_096]) as u32,
-            has_sick_node: run.roll(2) == 0,
-            jobs: RefCell::new((0..count).map(job).collect()),
+            jobs: RefCell::new(setup.keys.iter().enumerate().map(job).collect()),
+            setup,
             hosts: RefCell::default(),
             nodes: RefCell::default(),
             appended: RefCell::default(),
@@ -94,10 +144,16 @@ impl WorkerWorkload {
         }
     }
 
-    async fn node<A>(&self, host: &str, log: &Log<usize, A>) -> Failure {
+    async fn node<A>(
+        &self,
+        actor: Actor<'_>,
+        log: &Log<usize, A>,
+        is_leader: impl Fn() -> bool,
+    ) -> Failure {
+        let host = actor.replica.name();
         let join = |_| {
             let builder = log.consumer_group(GROUP).with_ack_timeout(600 * SECOND);
-            builder.with_max_pending(self.max_pending).join()
+            builder.with_max_pending(self.setup.max_pending).join()
         };
         let workers = try_join_all((0..=self.run.roll(3)).map(join)).await?;
         self.hosts.borrow_mut().push(host.to_owned());
@@ -105,17 +161,17 @@ impl WorkerWorkload {
         let work = workers.into_iter().map(async |mut worker| -> Failure {
             loop {
                 self.with_node(host, |node| node.waiting += 1);
-                let batch = worker.recv_many(self.batch).await?;
+                let batch = worker.recv_many(self.setup.batch).await?;
                 self.with_node(host, |it| {
                     it.waiting -= 1;
                     it.idle_since = None;
                 });
-                let is_sick = is_first && self.has_sick_node;
+                let is_sick = is_first && self.is_sick(is_leader());
                 let (good, bad): (Vec<_>, Vec<_>) = batch
                     .into_iter()
                     .partition(|it| self.begin(host, it) && !is_sick);
                 if !good.is_empty() {
-                    sleep(self.length).await;
+                    sleep(self.setup.job_length).await;
                 }
                 let acknowledge = async {
                     worker.ack_all(&good).await?;
@@ -123,7 +179,7 @@ impl WorkerWorkload {
                     Ok::<_, LogError>(())
                 };
                 let retry = try_join_all(bad.iter().map(|it| self.retry(it)));
-                if self.acks_first {
+                if self.setup.acks_first {
                     (acknowledge.await?, drop(retry.await?))
                 } else {
                     (drop(retry.await?), acknowledge.await?)
@@ -132,7 +188,19 @@ impl WorkerWorkload {
         });
         smalti_core::select! {
             failure = try_join_all(work) => Err(failure.expect_err("a node has a worker")),
-            failure = self.produce(log, is_first) => failure,
+            failure = self.produce(actor, log, is_first) => failure,
+        }
+    }
+
+    /// Returns whether the workers of the first node fail.
+    fn is_sick(&self, is_leader: bool) -> bool {
+        match self.setup.sick_node {
+            SickNode::None => false,
+            SickNode::FirstUnlessLeader if is_leader => {
+                reached(SICK_LEADER.name);
+                false
+            }
+            SickNode::First | SickNode::FirstUnlessLeader => true,
         }
     }
 
@@ -141,7 +209,12 @@ impl WorkerWorkload {
     }
 
     /// Appends the messages once all hosts have joined, and lists the dead letters at the end.
-    async fn produce<A>(&self, log: &Log<usize, A>, is_producer: bool) -> Failure {
+    async fn produce<A>(
+        &self,
+        actor: Actor<'_>,
+        log: &Log<usize, A>,
+        is_producer: bool,
+    ) -> Failure {
         if !is_producer {
             return std::future::pending().await;
         }
@@ -151,13 +224,14 @@ impl WorkerWorkload {
         let keys = Vec::from_iter(self.jobs.borrow().iter().map(|it| it.key));
         for (index, key) in keys.into_iter().enumerate() {
             let log = key.map_or_else(|| log.clone(), |key| log.with_key([key]));
-            retrying(async || log.append_once("producer", index as u64, index).await).await?;
+            let append = async || log.append_once("producer", index as u64, index).await;
+            retrying(actor, APPEND_ONCE, append).await?;
             self.appended.replace(index + 1);
         }
         while !self.jobs.borrow().iter().all(|it| it.is_finished) {
             sleep(POLL_INTERVAL).await;
         }
-        let letters = retrying(async || log.list_dead_letters(GROUP).await).await?;
+        let letters = retrying(actor, QUERY, async || log.list_dead_letters(GROUP).await).await?;
         self.dead_letters
             .replace(Some(letters.iter().map(|it| it.offset).collect()));
         std::future::pending().await
@@ -217,7 +291,7 @@ impl WorkerWorkload {
         let active =
             BTreeSet::from_iter(waiting.chain(jobs.iter().filter_map(|it| it.holder.clone())));
         let has_room =
-            unfinished().filter(|it| it.attempts > 0).count() < self.max_pending as usize;
+            unfinished().filter(|it| it.attempts > 0).count() < self.setup.max_pending as usize;
         let mut keys = BTreeSet::new();
         let first_of_key = unfinished().filter(|it| it.key.is_none_or(|key| keys.insert(key)));
         let is_ready =
@@ -231,6 +305,9 @@ impl WorkerWorkload {
             match ready.iter().find(accepts).filter(|_| node.waiting > 0) {
                 Some(job) if now > *node.idle_since.get_or_insert(now) + limit => {
                     return Err(format!("a worker of {host} is idle despite {job:?}"));
+                }
+                Some(_) if node.idle_since.is_some_and(|since| now > since + IDLE_MAX) => {
+                    count_operation(Some(SLOWNESS));
                 }
                 Some(_) => {}
                 None => node.idle_since = None,
@@ -247,13 +324,15 @@ impl Workload for WorkerWorkload {
         wait_for_phase(Phase::Check).await;
         let builder =
             || Log::builder(&network, LOG).with_config(self.run.setup.collection_config());
+        let actor = self.run.actor(&replica);
         let node = async {
             if is_server(&replica) {
-                self.node(replica.name(), &builder().online_writer().await?)
-                    .await
+                let log = builder().online_writer().await?;
+                let is_leader = || log.status().leader == Some(network.local().id());
+                self.node(actor, &log, is_leader).await
             } else {
-                let log = self.run.client(async || builder().client().await).await?;
-                self.node(replica.name(), &log).await
+                let log = actor.connect(async || builder().client().await).await?;
+                self.node(actor, &log, || false).await
             }
         };
         serve(&replica, node).await

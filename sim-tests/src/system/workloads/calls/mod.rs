@@ -15,6 +15,7 @@ use smalti_sim::{
 };
 
 use self::transfers::Transfers;
+use crate::system::attempts::{Actor, OperationKind};
 use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 use crate::values::Payload;
@@ -22,6 +23,13 @@ use crate::values::Payload;
 const CALL: &str = "call";
 const BURST: &str = "burst";
 const PROBE: &str = "probe";
+
+/// The default timeout of a call.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const SMALL_CALL: OperationKind = OperationKind::call("small call", TIMEOUT);
+const ROUTED_CALL: OperationKind = OperationKind::call("routed call", TIMEOUT);
+const BURST_CALL: OperationKind = OperationKind::call("call of a burst", TIMEOUT);
+const REMOTE_CALL: OperationKind = OperationKind::call("call to another server", TIMEOUT);
 
 #[derive(Debug)]
 struct Request {
@@ -35,8 +43,6 @@ struct Request {
 #[derive(Default)]
 struct RequestLedger {
     requests: BTreeMap<u64, Request>,
-    /// The requests for which the latest process of each host has no result yet.
-    open: BTreeMap<String, BTreeSet<u64>>,
     /// The hosts that have received a reply to a call.
     answered: BTreeSet<String>,
     /// The pairs of a host and a server that has started a call of its bursts.
@@ -59,9 +65,7 @@ impl Requests {
             runs: 0,
             is_rejected: false,
         };
-        let mut ledger = self.lock();
-        ledger.requests.insert(id, request);
-        ledger.open.entry(client.to_owned()).or_default().insert(id);
+        self.lock().requests.insert(id, request);
     }
 
     /// Checks that the request may run, and returns its client.
@@ -92,9 +96,6 @@ impl Requests {
             .requests
             .get_mut(&id)
             .expect("a client has sent the request");
-        if let Some(open) = ledger.open.get_mut(&request.client) {
-            open.remove(&id);
-        }
         match error {
             None | Some(CallError::Application(_)) => {
                 assert!(request.runs > 0, "request {id} never ran");
@@ -170,17 +171,17 @@ impl CallWorkload {
         }
     }
 
-    async fn call(&self, network: &Network, host: &str) -> Failure {
+    async fn call(&self, network: &Network, actor: Actor<'_>) -> Failure {
         let run = &self.run;
         let caller = self.caller(network, CALL).build();
         while phase() < Phase::Check {
             let id = run.unique();
             match run.roll(3) {
                 0 => {
-                    self.call_once(&caller.routed_by(id.to_le_bytes()), host, id)
-                        .await;
+                    let caller = caller.routed_by(id.to_le_bytes());
+                    self.call_once(actor, ROUTED_CALL, &caller, id).await;
                 }
-                _ => self.call_once(&caller, host, id).await,
+                _ => self.call_once(actor, SMALL_CALL, &caller, id).await,
             }
             run.pause().await;
         }
@@ -199,7 +200,8 @@ impl CallWorkload {
         let caller = functions.caller::<(), (), String>(PROBE);
         let caller = caller.require(move |peer| *peer.id() != local).build();
         let call = |()| async {
-            if caller.call(()).await.is_ok() {
+            let actor = self.run.actor(replica);
+            if actor.perform(REMOTE_CALL, caller.call(())).await.is_ok() {
                 self.run.record_progress(CALL, replica);
             }
         };
@@ -208,10 +210,20 @@ impl CallWorkload {
         unreachable!("the stream is endless")
     }
 
-    async fn call_once(&self, caller: &Caller<Payload, Payload, String>, host: &str, id: u64) {
+    async fn call_once(
+        &self,
+        actor: Actor<'_>,
+        kind: OperationKind,
+        caller: &Caller<Payload, Payload, String>,
+        id: u64,
+    ) {
+        let host = actor.replica.name();
         self.requests
             .open(id, host, if self.is_idempotent { u32::MAX } else { 1 });
-        let result = caller.call(Payload(id)).await;
+        let is_refusal = |error: &_| matches!(error, CallError::Application(_));
+        let result = actor
+            .request(kind, caller.call(Payload(id)), is_refusal)
+            .await;
         if let Ok(reply) = result {
             assert_eq!(reply, Payload(id), "a call has the reply of another");
             self.requests.lock().answered.insert(host.to_owned());
@@ -219,11 +231,12 @@ impl CallWorkload {
         self.requests.end(id, result.err().as_ref());
     }
 
-    async fn call_in_bursts(&self, network: &Network, host: &str) -> Failure {
+    async fn call_in_bursts(&self, network: &Network, actor: Actor<'_>) -> Failure {
         let run = &self.run;
         let caller = self.caller(network, BURST).build();
         while phase() < Phase::Check {
-            let calls = (0..=run.roll(10)).map(|_| self.call_once(&caller, host, run.unique()));
+            let calls = (0..=run.roll(10))
+                .map(|_| self.call_once(actor, BURST_CALL, &caller, run.unique()));
             futures_util::future::join_all(calls).await;
             sleep(run.duration(SECOND, 6 * SECOND)).await;
         }
@@ -235,8 +248,7 @@ impl Workload for CallWorkload {
     const IS_ENDLESS: bool = true;
 
     async fn process(&self, network: Network, replica: Replica) -> AppResult {
-        let host = replica.name();
-        self.requests.lock().open.remove(host);
+        let actor = self.run.actor(&replica);
         serve(&replica, async {
             let mut handlers = Vec::new();
             if is_server(&replica) {
@@ -248,9 +260,9 @@ impl Workload for CallWorkload {
                 .transpose()?;
             wait_for_phase(Phase::Faults).await;
             select! {
-                failure = self.call(&network, host) => failure,
-                failure = self.call_in_bursts(&network, host) => failure,
-                failure = self.transfers.call(&network, host) => failure,
+                failure = self.call(&network, actor) => failure,
+                failure = self.call_in_bursts(&network, actor) => failure,
+                failure = self.transfers.call(&network, actor) => failure,
                 failure = self.probe(&network, &replica) => failure,
             }
         })
@@ -281,17 +293,5 @@ impl Workload for CallWorkload {
         let goal = "every host is served and every worker is used";
         let state = || self.requests.lock().assignments.clone();
         run.eventually(control, goal, is_balanced, state).await
-    }
-
-    async fn check(&self, control: &Control) -> AppResult {
-        let hosts = self.run.replicas(control);
-        let open = || {
-            let ledger = self.requests.lock();
-            let open = hosts.iter().filter_map(|host| ledger.open.get(host));
-            open.flatten().copied().collect::<Vec<_>>()
-        };
-        self.run
-            .eventually(control, "these requests end", || open().is_empty(), open)
-            .await
     }
 }

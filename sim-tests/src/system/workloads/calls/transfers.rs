@@ -1,6 +1,5 @@
 //! Calls with large requests, large replies and streamed replies, some from callers that pause.
 
-use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -14,19 +13,24 @@ use smalti_sim::{Phase, phase, reached, sleep, timeout};
 
 use super::Requests;
 use crate::system::SECOND;
+use crate::system::attempts::{Actor, OperationKind};
 use crate::system::run::{Failure, SystemRun};
 
 const FETCH: &str = "fetch";
 const SCAN: &str = "scan";
 
-/// The sizes of requests and replies in bytes, on both sides of the shared stream's limit.
+/// The size in bytes above which a call no longer uses the shared stream.
+const SHARED_LEN_MAX: usize = 16 << 10;
+/// The sizes of requests and replies in bytes, on both sides of that limit.
 const LENGTHS: [usize; 4] = [0, 15_000, 17_000, 60_000];
 /// A size that exceeds the window of a stream, so that a caller's pause stops the transfer.
 const HUGE_LEN: usize = 1_200_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE_MAX: Duration = Duration::from_secs(25);
-/// The time after a fault in which a connection may still fail.
-const AFTERMATH: Duration = Duration::from_secs(20);
+
+const SMALL_CALL: OperationKind = OperationKind::call("call below the limit", TIMEOUT).occasional();
+const LARGE_CALL: OperationKind = OperationKind::call("large call", TIMEOUT);
+const STREAMED_CALL: OperationKind = OperationKind::call("streamed call", TIMEOUT);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Transfer {
@@ -44,6 +48,16 @@ struct Part {
 }
 
 impl Transfer {
+    fn kind(&self, is_streamed: bool) -> OperationKind {
+        if is_streamed {
+            STREAMED_CALL
+        } else if self.reply_len.max(self.padding.len()) > SHARED_LEN_MAX {
+            LARGE_CALL
+        } else {
+            SMALL_CALL
+        }
+    }
+
     fn part(&self, index: u64) -> Part {
         Part {
             id: self.id,
@@ -58,36 +72,14 @@ type TransferCaller = Caller<Transfer, Part, String>;
 pub(super) struct Transfers {
     run: SystemRun,
     requests: Requests,
-    /// The last time at which a process ended, which may have ended the calls that it served.
-    exited_at: Cell<Duration>,
-}
-
-/// The handlers of one process.
-pub(super) struct TransferHandlers<'a> {
-    transfers: &'a Transfers,
-    _handlers: [Handler; 2],
-}
-
-impl Drop for TransferHandlers<'_> {
-    fn drop(&mut self) {
-        let Transfers { run, exited_at, .. } = self.transfers;
-        exited_at.set(run.elapsed());
-    }
 }
 
 impl Transfers {
-    pub(super) fn new(run: SystemRun, requests: Requests) -> Self {
-        Self {
-            run,
-            requests,
-            exited_at: Cell::default(),
-        }
+    pub(super) const fn new(run: SystemRun, requests: Requests) -> Self {
+        Self { run, requests }
     }
 
-    pub(super) fn handle(
-        &self,
-        network: &Network,
-    ) -> Result<TransferHandlers<'_>, smalti_core::Error> {
+    pub(super) fn handle(&self, network: &Network) -> Result<[Handler; 2], smalti_core::Error> {
         let builder = |name| network.functions().handler::<Transfer, Part, String>(name);
         let requests = self.requests.clone();
         let fetch = builder(FETCH).serve(move |transfer, _| {
@@ -99,20 +91,17 @@ impl Transfers {
             requests.start(transfer.id);
             stream::iter((0..transfer.replies).map(move |index| Ok(transfer.part(index))))
         })?;
-        Ok(TransferHandlers {
-            transfers: self,
-            _handlers: [fetch, scan],
-        })
+        Ok([fetch, scan])
     }
 
-    pub(super) async fn call(&self, network: &Network, host: &str) -> Failure {
+    pub(super) async fn call(&self, network: &Network, actor: Actor<'_>) -> Failure {
         let run = &self.run;
         let callers = [FETCH, SCAN].map(|name| {
             let caller = network.functions().caller(name);
             caller.with_timeout(TIMEOUT).build()
         });
         while phase() < Phase::Check {
-            join_all((0..=run.roll(4)).map(|_| self.call_once(&callers, host))).await;
+            join_all((0..=run.roll(4)).map(|_| self.call_once(&callers, actor))).await;
             sleep(run.duration(2 * SECOND, 10 * SECOND)).await;
         }
         std::future::pending().await
@@ -125,7 +114,7 @@ impl Transfers {
         }
     }
 
-    async fn call_once(&self, [fetch, scan]: &[TransferCaller; 2], host: &str) {
+    async fn call_once(&self, [fetch, scan]: &[TransferCaller; 2], actor: Actor<'_>) {
         let run = &self.run;
         let is_streamed = run.roll(3) == 0;
         let replies = if is_streamed { 1 + run.roll(8) } else { 1 };
@@ -137,7 +126,8 @@ impl Transfers {
         };
         let is_huge = transfer.padding.len() + transfer.reply_len > HUGE_LEN / 2;
         let pauses = run.roll(if is_huge { 2 } else { 8 }) == 0;
-        self.requests.open(transfer.id, host, 1);
+        self.requests.open(transfer.id, actor.replica.name(), 1);
+        let attempt = actor.begin(transfer.kind(is_streamed));
         let started_at = run.elapsed();
         let mut call = pin!(async {
             if !is_streamed {
@@ -154,7 +144,7 @@ impl Transfers {
             Ok(())
         });
         let early = timeout(run.duration(SECOND / 1_000, SECOND / 10), call.as_mut()).await;
-        let result = match early {
+        let result: Result<(), CallError<String>> = match early {
             Some(result) => result,
             None => {
                 sleep(run.duration(SECOND, PAUSE_MAX) * u32::from(pauses)).await;
@@ -162,23 +152,10 @@ impl Transfers {
             }
         };
         self.requests.end(transfer.id, result.as_ref().err());
-        self.check(started_at, &result);
-    }
-
-    /// The handlers are never full, so only a fault or the timeout may end a transfer.
-    fn check(&self, started_at: Duration, result: &Result<(), CallError<String>>) {
-        let took = self.run.elapsed() - started_at;
-        let Err(error) = result else {
-            if took > 15 * SECOND {
-                reached("a slow transfer succeeded");
-            }
-            return;
-        };
-        // A clock that drifts by 1 % reaches the timeout early.
-        let is_excused = took >= TIMEOUT * 98 / 100
-            || matches!(error, CallError::ShuttingDown)
-            || self.exited_at.get() + AFTERMATH >= started_at
-            || !self.run.contract().is_faultless_for(took + AFTERMATH);
-        assert!(is_excused, "a transfer failed after {took:?}: {error}");
+        // The handlers are never full, so they refuse no call.
+        attempt.end(std::slice::from_ref(&result), |_| false);
+        if result.is_ok() && run.elapsed() > started_at + 15 * SECOND {
+            reached("a slow transfer succeeded");
+        }
     }
 }

@@ -11,7 +11,12 @@ use smalti_sim::rng::{Streams, below, between, chance};
 
 use super::SECOND;
 use super::access::Access;
+use super::lasting::LastingFault;
 use super::workloads::Feature;
+use super::workloads::workers::BacklogSetup;
+
+#[cfg(test)]
+mod saved;
 
 #[derive(Clone, Debug)]
 pub(super) struct SystemSetup {
@@ -47,6 +52,12 @@ pub(super) struct SystemSetup {
     /// The longest pause between two operations of one workload in one process.
     pub(super) pace: Duration,
     pub(super) features: Vec<Feature>,
+    /// The messages and the workers of [`Feature::Workers`].
+    pub(super) backlog: Option<BacklogSetup>,
+    pub(super) faults: FaultPlan,
+    /// Whether one path loses many packets for a part of the fault phase.
+    pub(super) has_lossy_path: bool,
+    pub(super) lasting_fault: Option<LastingFault>,
     /// The goodput of the links in bytes per second, if a group carries bulk traffic.
     goodput: Option<u64>,
 }
@@ -60,59 +71,27 @@ impl SystemSetup {
         );
         let has_shipped_settings = seed.is_multiple_of(2);
         let command_timeout = between(rng, SECOND, 10 * SECOND);
-        let mut features = Vec::new();
-        while features.is_empty() {
-            // This feature determines the first operation, so it must not be in too many runs.
-            let ppm = |it: &Feature| {
-                if *it == Feature::Intrusion {
-                    150_000
-                } else {
-                    300_000
-                }
-            };
-            features.extend(Feature::ALL.into_iter().filter(|it| chance(rng, ppm(it))));
-        }
-        let has_small_disks = storage == Storage::Durable
-            && chance(&mut Streams::new(seed).stream("small disks"), 120_000);
-        if has_small_disks {
-            features.retain(|it| matches!(it, Feature::Calls | Feature::Streams));
-            features.push(Feature::Space);
-        }
-        let has_client_load =
-            !has_small_disks && chance(&mut Streams::new(seed).stream("client load"), 100_000);
-        if has_client_load {
-            features.retain(|it| matches!(it, Feature::Map | Feature::Leases));
-            features.push(Feature::Clients);
-        }
-        let has_backlog = !has_small_disks
-            && !has_client_load
-            && chance(&mut Streams::new(seed).stream("backlog"), 150_000);
-        if has_backlog {
-            features.retain(|it| *it == Feature::Log);
-            features.push(Feature::Workers);
-        }
-        let is_expensive = has_small_disks || has_client_load || has_backlog;
-        let has_burst = !is_expensive && chance(&mut Streams::new(seed).stream("burst"), 150_000);
-        if has_burst {
-            features.retain(|it| *it == Feature::Streams);
-            features.push(Feature::Bursts);
-        }
-        let has_outage = !is_expensive
-            && !has_burst
-            && chance(&mut Streams::new(seed).stream("outage"), 120_000);
-        if has_outage {
-            features.retain(|it| *it == Feature::Streams);
-            features.push(Feature::Outage);
-        }
+        let mut features = random_features(seed, rng, storage);
+        let has = |feature| features.contains(&feature);
+        let has_small_disks = has(Feature::Space);
+        let has_client_load = has(Feature::Clients);
+        let has_backlog = has(Feature::Workers);
+        let is_expensive = features.iter().any(|it| it.is_expensive());
+        let further = &mut Streams::new(seed).stream("path and lasting faults");
+        let has_lossy_path = chance(further, 300_000);
+        let may_lose_minority = !is_expensive || has_client_load;
+        let lasting_fault = (chance(further, 400_000) && may_lose_minority)
+            .then(|| pick(further, &LastingFault::ALL));
         // Bulk traffic saturates the links, which delays subscriptions like a fault.
-        if has_outage || (features.contains(&Feature::Streams) && !is_expensive && !has_burst) {
+        let is_faultless = !is_expensive && lasting_fault.is_none();
+        if has(Feature::Outage) || (has(Feature::Streams) && is_faultless) {
             features.push(Feature::FirstMessages);
         }
         let has_zones = chance(rng, 200_000);
         let lists_servers = chance(rng, 400_000);
         let replicas = replicas.unwrap_or(match has_zones {
             // Full disks for minutes and large values are expensive to simulate.
-            _ if is_expensive || has_burst || has_outage => pick(rng, &[3, 3, 4]),
+            _ if is_expensive => pick(rng, &[3, 3, 4]),
             true => pick(rng, &[3, 4, 6, 7, 7]),
             false => pick(rng, &[3, 3, 3, 3, 4, 5]),
         });
@@ -123,7 +102,7 @@ impl SystemSetup {
             || has_clients
             || features.contains(&Feature::Intrusion)
             || has_small_disks;
-        Self {
+        let mut setup = Self {
             seed,
             nat: (has_reader && chance(rng, 250_000)).then(|| pick(rng, &nats)),
             access: Access::random(seed, &FaultPlan::for_seed(seed)),
@@ -145,14 +124,21 @@ impl SystemSetup {
                 && storage == Storage::Durable
                 && !has_small_disks,
             features,
+            backlog: has_backlog
+                .then(|| BacklogSetup::random(&mut Streams::new(seed).stream("jobs"))),
+            faults: FaultPlan::for_seed(seed),
+            has_lossy_path,
+            lasting_fault,
             goodput: None,
-        }
+        };
+        setup.add_further_faults();
+        setup
     }
 
     pub(super) fn measure_goodput(&mut self) {
         let is_bulk = |it: &Feature| matches!(it, Feature::Space | Feature::Clients);
         if self.features.iter().any(is_bulk) {
-            self.goodput = Some(super::goodput::measure(self.seed, self.fault_plan().links));
+            self.goodput = Some(super::goodput::measure(self.seed, self.faults.links));
         }
     }
 
@@ -172,9 +158,13 @@ impl SystemSetup {
         self.storage == Storage::Durable
     }
 
-    /// Returns the default swarm of users, with the classes that it omits.
-    pub(super) fn fault_plan(&self) -> FaultPlan {
-        let mut plan = FaultPlan::for_seed(self.seed);
+    pub(super) fn effective_command_timeout(&self) -> Duration {
+        self.command_timeout.unwrap_or(30 * SECOND)
+    }
+
+    /// Adds the classes of fault that the default swarm of users omits.
+    fn add_further_faults(&mut self) {
+        let plan = &mut self.faults;
         let rng = &mut Streams::new(self.seed).stream("further faults");
         plan.add_slow_nodes(rng);
         let mut churn = |ppm| {
@@ -188,7 +178,6 @@ impl SystemSetup {
         plan.failed_syncs = churn(500_000).filter(|_| self.has_disk_faults);
         plan.failed_writes = churn(500_000).filter(|_| self.has_disk_faults);
         plan.links.buffer = pick(rng, &[SECOND / 20, plan.links.buffer, 5 * SECOND]);
-        plan
     }
 
     pub(super) fn consensus_config(&self) -> ConsensusConfig {
@@ -217,6 +206,54 @@ impl SystemSetup {
     }
 }
 
+/// Selects the workloads, of which at most one is expensive.
+fn random_features(seed: u64, rng: &mut ChaCha8Rng, storage: Storage) -> Vec<Feature> {
+    let mut features = Vec::new();
+    while features.is_empty() {
+        // This feature determines the first operation, so it must not be in too many runs.
+        let ppm = |it: &Feature| {
+            if *it == Feature::Intrusion {
+                150_000
+            } else {
+                300_000
+            }
+        };
+        features.extend(Feature::ALL.into_iter().filter(|it| chance(rng, ppm(it))));
+    }
+    let is_selected = |label, ppm| chance(&mut Streams::new(seed).stream(label), ppm);
+    let mut add = |feature, companions: &[Feature]| {
+        features.retain(|it| companions.contains(it));
+        features.push(feature);
+    };
+    if storage == Storage::Durable && is_selected("small disks", 120_000) {
+        add(Feature::Space, &[Feature::Calls, Feature::Streams]);
+    } else if is_selected("client load", 100_000) {
+        add(Feature::Clients, &[Feature::Map, Feature::Leases]);
+    } else if is_selected("backlog", 150_000) {
+        add(Feature::Workers, &[Feature::Log]);
+    } else if is_selected("burst", 150_000) {
+        add(Feature::Bursts, &[Feature::Streams]);
+    } else if is_selected("outage", 120_000) {
+        add(Feature::Outage, &[Feature::Streams]);
+    }
+    features
+}
+
 pub(super) fn pick<T: Clone>(rng: &mut ChaCha8Rng, choices: &[T]) -> T {
     choices[below(rng, choices.len() as u64) as usize].clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_seeds_of_ci_have_a_lossy_path_and_each_lasting_fault() {
+        let setups = Vec::from_iter((0..20).map(|seed| SystemSetup::random(seed, None)));
+        assert!(setups.iter().any(|it| it.has_lossy_path));
+        for fault in LastingFault::ALL {
+            let has_fault = |it: &SystemSetup| it.lasting_fault == Some(fault);
+            assert!(setups.iter().any(has_fault), "{fault:?}");
+        }
+    }
 }

@@ -22,6 +22,10 @@
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
 //!   affects any server during that shutdown. An in-memory server also has if it begins to shut
 //!   down while another server lacks its copy.
+//! - A lossy path between two servers counts as a partition, so one of them has failed.
+//! - A server whose fault never ends is *abandoned*. It excuses nothing after its failure.
+
+mod outcomes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,6 +33,9 @@ use std::time::Duration;
 use smalti_sim::faults::{Fault, LinkFaults};
 use smalti_sim::{NodeIndex, reached};
 
+pub(super) use self::outcomes::{Dependency, Mishap};
+use super::excuses::LOST_COPIES;
+use super::paths::LOSSES_PPM;
 use super::{SECOND, ZONES, zone_of};
 
 /// The age of a readiness probe that may have run before the end of a fault.
@@ -38,16 +45,20 @@ const RETIREMENT: Duration = Duration::from_secs(10);
 /// The time for which all servers must be healthy before new writes are protected again. Within
 /// this time, generations that were created during the faults meet and merge.
 const SETTLING: Duration = Duration::from_secs(10);
-/// The longest time without an acknowledged write, while the failures are tolerated.
+/// The longest time without an acknowledged write while the failures are tolerated, and the time
+/// for which a fault can affect operations after its end. It equals the default TTL of a lease and
+/// the idle timeout of a connection.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
-/// The longest outage with a lossy or slow network or with slow disks, which can make elections
-/// fail repeatedly.
-const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
-const LOSS_PERMITTED: &str = "the faults permitted the loss of writes";
 const FAILURE_TOLERATED: &str = "writes had to succeed although a server had failed";
 const ZONE_TOLERATED: &str = "only the zones made the failures tolerable";
-pub(super) const COVERAGE: &[&str] = &[LOSS_PERMITTED, FAILURE_TOLERATED, ZONE_TOLERATED];
+pub(super) const LOSSY_PATH_TOLERATED: &str = "a workload made progress despite a lossy path";
+pub(super) const COVERAGE: &[&str] = &[FAILURE_TOLERATED, ZONE_TOLERATED, LOSSY_PATH_TOLERATED];
+
+/// Returns the number of failures that `servers` servers tolerate, regardless of their zones.
+pub(super) fn tolerated_failures(servers: usize) -> usize {
+    (servers.saturating_sub(1) / 2).min(2)
+}
 
 /// A period in which no acknowledged write may be lost. Epochs are numbered from zero.
 pub(super) type Epoch = u32;
@@ -106,6 +117,7 @@ impl Server {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Contract {
     is_durable: bool,
     has_zones: bool,
@@ -115,17 +127,34 @@ pub(super) struct Contract {
     servers: BTreeMap<NodeIndex, Server>,
     /// The two sides of each partition in effect.
     partitions: Vec<[Vec<NodeIndex>; 2]>,
+    /// The two ends of each lossy path, which are also in `partitions`.
+    lossy_paths: BTreeSet<[NodeIndex; 2]>,
+    /// The latest time at which each host was an end of a lossy path.
+    lossy_at: BTreeMap<NodeIndex, Duration>,
+    /// The hosts to which the bandwidth of a path is limited.
+    narrow_hosts: BTreeSet<NodeIndex>,
+    /// The servers whose fault never ends.
+    abandoned: BTreeSet<NodeIndex>,
     links: LinkFaults,
+    /// The latest time at which the links lost, corrupted or reordered packets.
+    packet_faults_at: Option<Duration>,
     /// The latest time at which a server was paused, slow, partitioned or had crashed.
     disturbed_at: Option<Duration>,
     /// The latest time of any fault that affected any host, apart from a graceful restart.
-    faulted_at: Duration,
+    faulted_at: Option<Duration>,
+    /// The latest time at which a server was starting or stopping, after the deployment's start.
+    restarted_at: Option<Duration>,
     /// The latest time at which a fault affected a host that is not a server.
     outsider_faulted_at: Duration,
     /// The hosts whose CPU is slow, including the reader.
     slow_hosts: BTreeSet<NodeIndex>,
+    paused_hosts: BTreeSet<NodeIndex>,
+    /// The latest time at which each host stopped being paused or slow.
+    unstalled_at: BTreeMap<NodeIndex, Duration>,
     /// Whether the nodes produce rare outcomes deliberately, such as the loss of a lease.
     is_buggified: bool,
+    buggified_at: Option<Duration>,
+    has_drift: bool,
     /// The sum of the steps of all wall clocks.
     clock_steps: Duration,
     /// The latest time at which the network or the disks were slow.
@@ -150,6 +179,9 @@ pub(super) struct Contract {
     backlogs: BTreeMap<&'static str, Duration>,
     /// The keys of `progress` that stand for traffic from one server to another.
     exchanges: BTreeSet<&'static str>,
+    /// The latest time at which fewer than two servers could exchange traffic.
+    lacked_partner_at: Duration,
+    progress_counted_at: Duration,
 }
 
 impl Contract {
@@ -158,28 +190,7 @@ impl Contract {
             is_durable,
             has_zones,
             disk_slowdown,
-            now: Duration::ZERO,
-            servers: BTreeMap::new(),
-            partitions: Vec::new(),
-            links: LinkFaults::default(),
-            disturbed_at: None,
-            degraded_at: None,
-            faulted_at: Duration::ZERO,
-            outsider_faulted_at: Duration::ZERO,
-            slow_hosts: BTreeSet::new(),
-            is_buggified: false,
-            clock_steps: Duration::ZERO,
-            unhealthy_at: Duration::ZERO,
-            losses: 0,
-            is_loss_permitted: false,
-            may_need_operator: false,
-            was_majority_damaged: false,
-            may_have_five_voters: false,
-            had_five_voters: false,
-            excused_at: Duration::ZERO,
-            progress: BTreeMap::new(),
-            backlogs: BTreeMap::new(),
-            exchanges: BTreeSet::new(),
+            ..Self::default()
         }
     }
 
@@ -245,10 +256,35 @@ impl Contract {
         self.now > self.unhealthy_at && !self.is_loss_permitted
     }
 
+    /// Returns whether all servers have been healthy and protected for [`SETTLING`].
+    pub(super) fn has_stayed_settled(&self) -> bool {
+        self.now > self.unhealthy_at + SETTLING && !self.is_loss_permitted
+    }
+
+    /// Records that `host` fails permanently. The caller ensures that this failure is tolerated.
+    pub(super) fn abandon(&mut self, host: NodeIndex) {
+        self.servers.remove(&host);
+        self.abandoned.insert(host);
+        self.record_disturbance();
+    }
+
+    pub(super) fn is_abandoned(&self, host: NodeIndex) -> bool {
+        self.abandoned.contains(&host)
+    }
+
+    pub(super) fn has_abandoned_servers(&self) -> bool {
+        !self.abandoned.is_empty()
+    }
+
     /// Requires the operations of `group` to succeed from now on, unless the faults excuse an
     /// outage.
     pub(super) fn require_progress(&mut self, group: &'static str) {
-        self.progress.insert(group, self.now);
+        self.progress.entry(group).or_insert(self.now);
+    }
+
+    /// Undoes [`require_progress`](Self::require_progress).
+    pub(super) fn waive_progress(&mut self, group: &'static str) {
+        self.progress.remove(group);
     }
 
     /// Like [`require_progress`](Self::require_progress), but for calls or messages that one server
@@ -256,11 +292,6 @@ impl Contract {
     pub(super) fn require_exchange(&mut self, name: &'static str) {
         self.require_progress(name);
         self.exchanges.insert(name);
-    }
-
-    /// Permits an outage of all groups until now.
-    pub(super) const fn excuse_outage(&mut self) {
-        self.excused_at = self.now;
     }
 
     /// Records an acknowledged write. Requests reach only ready servers, so no other server counts.
@@ -271,12 +302,58 @@ impl Contract {
             .is_some_and(|server| server.is_ready);
         if let Some(latest) = self.progress.get_mut(group).filter(|_| is_ready) {
             *latest = self.now;
+            if !self.lossy_paths.is_empty() && self.excused_at < self.now {
+                reached(LOSSY_PATH_TOLERATED);
+            }
+        }
+    }
+
+    /// Records that the plan has ended, after which the links only delay packets.
+    pub(super) fn end_packet_faults(&mut self) {
+        self.links = LinkFaults::default()
+            .with_latency(self.links.latency)
+            .with_bandwidth(self.links.bandwidth);
+    }
+
+    fn record_stall(&mut self, fault: &Fault) {
+        let (hosts, host, is_stalled) = match *fault {
+            Fault::Pause(host) => (&mut self.paused_hosts, host, true),
+            Fault::Resume(host) | Fault::Crash(host) => (&mut self.paused_hosts, host, false),
+            Fault::SlowNode(host, cost) => (&mut self.slow_hosts, host, !cost.is_zero()),
+            _ => return,
+        };
+        if is_stalled {
+            hosts.insert(host);
+        } else if hosts.remove(&host) {
+            self.unstalled_at.insert(host, self.now);
+        }
+    }
+
+    fn record_path(&mut self, ends: [NodeIndex; 2], links: &LinkFaults) {
+        let sides = ends.map(|host| vec![host]);
+        if LOSSES_PPM.contains(&links.loss_ppm) {
+            self.lossy_paths.insert(ends);
+            self.partitions.push(sides);
+        } else if self.lossy_paths.remove(&ends) {
+            self.end_partition(&sides);
+        } else if links.bandwidth.is_some() {
+            self.narrow_hosts.insert(ends[1]);
+        }
+    }
+
+    fn end_partition(&mut self, sides: &[Vec<NodeIndex>; 2]) {
+        if let Some(index) = self.partitions.iter().position(|open| open == sides) {
+            self.partitions.remove(index);
         }
     }
 
     pub(super) fn record_fault(&mut self, fault: &Fault) {
-        if !matches!(fault, Fault::Terminate(_) | Fault::Restart(_)) {
-            self.faulted_at = self.now;
+        self.record_stall(fault);
+        match fault {
+            Fault::Partition(left, _) if left.iter().any(|host| self.is_abandoned(*host)) => return,
+            _ if fault.node().is_some_and(|host| self.is_abandoned(host)) => return,
+            Fault::Terminate(_) | Fault::Restart(_) | Fault::Links(_) | Fault::Buggify(_) => {}
+            _ => self.faulted_at = Some(self.now),
         }
         if fault
             .node()
@@ -288,8 +365,8 @@ impl Contract {
         match fault {
             Fault::Links(links) => self.links = *links,
             Fault::Buggify(is_on) => self.is_buggified = *is_on,
-            Fault::SlowNode(host, cost) if cost.is_zero() => _ = self.slow_hosts.remove(host),
-            Fault::SlowNode(host, _) => _ = self.slow_hosts.insert(*host),
+            Fault::Path(from, to, links) => self.record_path([*from, *to], links),
+            Fault::Drift(..) => self.has_drift = true,
             Fault::Jump(_, micros) => {
                 self.clock_steps += Duration::from_micros(micros.unsigned_abs());
             }
@@ -297,10 +374,7 @@ impl Contract {
                 self.partitions.push([left.clone(), right.clone()]);
             }
             Fault::EndPartition(left, right) | Fault::EndPartitionOneWay(left, right) => {
-                let sides = [left.clone(), right.clone()];
-                if let Some(index) = self.partitions.iter().position(|open| *open == sides) {
-                    self.partitions.remove(index);
-                }
+                self.end_partition(&[left.clone(), right.clone()]);
             }
             _ => {}
         }
@@ -320,6 +394,9 @@ impl Contract {
     }
 
     pub(super) fn record_start(&mut self, host: NodeIndex) {
+        if self.servers.values().any(|server| server.has_joined) {
+            self.restarted_at = Some(self.now);
+        }
         self.servers.entry(host).or_default().is_running = true;
     }
 
@@ -336,6 +413,10 @@ impl Contract {
     }
 
     pub(super) fn record_exit(&mut self, host: NodeIndex, has_shut_down: bool) {
+        if self.is_abandoned(host) {
+            return;
+        }
+        self.restarted_at = Some(self.now);
         // A shutdown takes at most 15 s, and a fault in that time can prevent a transfer.
         let is_disturbed = self
             .disturbed_at
@@ -376,12 +457,7 @@ impl Contract {
     /// Fails if a group has accepted no write for longer than the faults permit.
     pub(super) fn advance(&mut self, now: Duration, current: &[Probed]) -> Result<(), String> {
         self.now = now;
-        if self.is_degraded() {
-            self.degraded_at = Some(now);
-        }
-        if self.is_buggified || !self.partitions.is_empty() || !self.slow_hosts.is_empty() {
-            self.faulted_at = now;
-        }
+        self.record_ongoing_faults();
         self.update_servers(current);
         self.retire_servers(current);
         let count = |is_counted: fn(&Server) -> bool| {
@@ -412,10 +488,31 @@ impl Contract {
         }
         let is_working = |it: &&Server| it.is_running && !it.is_stopping && !it.has_failed();
         if self.servers.values().filter(is_working).count() < 2 {
-            let excused = self.exchanges.iter().map(|name| (*name, now));
-            self.progress.extend(excused);
+            self.lacked_partner_at = now;
         }
         self.check_progress()
+    }
+
+    fn record_ongoing_faults(&mut self) {
+        let now = Some(self.now);
+        if self.is_degraded() {
+            self.degraded_at = now;
+        }
+        if self.links.loss_ppm + self.links.corrupt_ppm + self.links.reorder_ppm > 0 {
+            self.packet_faults_at = now;
+        }
+        if self.is_buggified {
+            self.buggified_at = now;
+        }
+        if !self.partitions.is_empty() || !self.slow_hosts.is_empty() {
+            self.faulted_at = now;
+        }
+        if self.servers.values().any(|server| server.is_stopping) {
+            self.restarted_at = now;
+        }
+        for host in self.lossy_paths.iter().flatten() {
+            self.lossy_at.insert(*host, self.now);
+        }
     }
 
     /// Returns the number of lost or damaged copies that can be a majority of the voters.
@@ -512,7 +609,7 @@ impl Contract {
             members[zone_of(*host)] += usize::from(server.has_joined);
             failed[zone_of(*host)] += usize::from(server.has_failed());
         }
-        let tolerated = (members.iter().sum::<usize>().saturating_sub(1) / 2).min(2);
+        let tolerated = tolerated_failures(members.iter().sum());
         if failed.iter().sum::<usize>() <= tolerated {
             return false;
         }
@@ -531,18 +628,13 @@ impl Contract {
     pub(super) fn permit_loss(&mut self) {
         if !self.is_loss_permitted {
             tracing::info!("the faults permit the loss of writes");
-            reached(LOSS_PERMITTED);
+            reached(LOST_COPIES.name);
             self.is_loss_permitted = true;
             self.losses += 1;
         }
         // An in-memory group recovers automatically only if its voters restart under their names.
         let is_retired = |server: &Server| server.retired_at.is_some();
         self.may_need_operator |= self.is_durable || self.servers.values().any(is_retired);
-    }
-
-    /// Returns the mean one-way latency of the links.
-    pub(super) const fn mean_latency(&self) -> Duration {
-        self.links.latency.mean
     }
 
     pub(super) fn is_degraded(&self) -> bool {
@@ -553,24 +645,10 @@ impl Contract {
             || links.reorder_delay > SECOND / 5
     }
 
-    fn outage_max(&self) -> Duration {
-        if self.is_degraded() {
-            DEGRADED_OUTAGE_MAX
-        } else {
-            OUTAGE_MAX
-        }
-    }
-
-    /// Returns whether a timer of `delay` that existed at `set_at` must have fired by `at`. The
-    /// clock of a group may stop only while the failures are not tolerated.
-    pub(super) fn is_overdue(&self, set_at: Duration, delay: Duration, at: Duration) -> bool {
-        at > set_at.max(self.excused_at) + delay * 102 / 100 + self.outage_max()
-    }
-
     /// Returns whether two wall clocks may differ by more than 10 s, so that timestamps may step
     /// back. Each clock drifts by at most 1 %.
     pub(super) fn has_wrong_clock(&self) -> bool {
-        self.clock_steps + self.now / 50 > 10 * SECOND
+        self.clock_steps + self.now / 50 * u32::from(self.has_drift) > 10 * SECOND
     }
 
     /// Returns whether servers have only stopped gracefully since `since`, on a good network.
@@ -579,13 +657,6 @@ impl Contract {
             .max(self.degraded_at)
             .max(Some(self.excused_at))
             < Some(since)
-    }
-
-    /// Returns whether the last `period` was [calm](Self::is_calm_since), and had no fault that
-    /// affects only the reader or a clock either.
-    pub(super) fn is_faultless_for(&self, period: Duration) -> bool {
-        let since = self.now.saturating_sub(period);
-        self.is_calm_since(since) && self.faulted_at < since
     }
 
     /// Extends the deadline of `group` by the `time` that its own bulk traffic requires.
@@ -602,33 +673,13 @@ impl Contract {
             .chain(&self.slow_hosts);
         hosts.any(|host| !self.servers.contains_key(host))
     }
-
-    /// Returns whether a client on another host than the servers has waited too long since its
-    /// `latest` write. It may first wait for the group, and then need as long to find a gateway.
-    /// `backlog` is the time that the bulk traffic of its group requires.
-    pub(super) fn is_client_overdue(&self, latest: Duration, backlog: Duration) -> bool {
-        let since = latest.max(self.excused_at).max(self.outsider_faulted_at);
-        !self.is_outsider_impaired() && self.now > since + 2 * self.outage_max() + backlog
-    }
-
-    fn check_progress(&self) -> Result<(), String> {
-        for (group, latest) in &self.progress {
-            let limit = self.outage_max() + self.backlogs.get(group).copied().unwrap_or_default();
-            let since = self.excused_at.max(*latest);
-            if self.now > since + limit {
-                return Err(format!(
-                    "no ready server has made progress with the {group} since {since:.1?}, \
-                     although the failures were tolerable"
-                ));
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Excuse;
+    use crate::system::excuses::{LOSSY_GATEWAY, NO_MAJORITY, RECENT_FAULT, SLOWNESS};
 
     /// A deployment whose running servers are all ready.
     struct Servers {
@@ -664,6 +715,16 @@ mod tests {
         fn crash(&mut self, host: u32) {
             self.contract.record_exit(NodeIndex(host), false);
             self.probes[host as usize].is_ready = false;
+        }
+
+        /// Returns the excuse for the immediate failure of a client's operation on `host`.
+        fn excuse(&self, host: u32, dependency: Dependency) -> Option<Excuse> {
+            self.contract.excuse(Mishap {
+                host: NodeIndex(host),
+                is_client: true,
+                dependency,
+                began: self.now,
+            })
         }
 
         fn wait(&mut self, seconds: u32) -> Result<(), String> {
@@ -898,6 +959,55 @@ mod tests {
             servers.wait(1).unwrap();
             assert_eq!(servers.contract.epoch().is_none(), is_permitted);
         }
+    }
+
+    #[test]
+    fn a_tolerated_crash_excuses_failures_only_briefly() {
+        let mut servers = Servers::new(3, true);
+        assert_eq!(servers.excuse(1, Dependency::Group), None);
+        servers.crash(0);
+        servers.wait(10).unwrap();
+        assert_eq!(servers.excuse(1, Dependency::Group), Some(RECENT_FAULT));
+        servers.wait(1).unwrap();
+        assert_eq!(servers.excuse(1, Dependency::Group), None);
+    }
+
+    #[test]
+    fn packet_loss_excuses_failures_only_until_it_ends() {
+        let mut servers = Servers::new(3, true);
+        let links = LinkFaults::default().with_loss_ppm(50_000);
+        servers.contract.record_fault(&Fault::Links(links));
+        servers.wait(30).unwrap();
+        assert_eq!(servers.excuse(0, Dependency::Connection), Some(SLOWNESS));
+        servers.contract.end_packet_faults();
+        servers.wait(11).unwrap();
+        assert_eq!(servers.excuse(0, Dependency::Connection), None);
+    }
+
+    #[test]
+    fn a_lossy_path_excuses_no_outage() {
+        let mut servers = Servers::new(3, true);
+        servers.contract.require_progress("map");
+        let lossy = LinkFaults::default().with_loss_ppm(LOSSES_PPM[0]);
+        for (from, to) in [(0, 1), (1, 0), (3, 2)] {
+            let fault = Fault::Path(NodeIndex(from), NodeIndex(to), lossy);
+            servers.contract.record_fault(&fault);
+        }
+        assert!(servers.wait(11).is_err());
+        assert_eq!(servers.excuse(3, Dependency::Group), Some(LOSSY_GATEWAY));
+    }
+
+    #[test]
+    fn a_lasting_partition_excuses_only_its_victim() {
+        let mut servers = Servers::new(3, true);
+        servers.contract.require_progress("map");
+        servers.contract.abandon(NodeIndex(2));
+        servers.probes.pop();
+        let sides = Fault::Partition(vec![NodeIndex(2)], vec![NodeIndex(0), NodeIndex(1)]);
+        servers.contract.record_fault(&sides);
+        assert!(servers.wait(11).is_err());
+        assert_eq!(servers.excuse(0, Dependency::Group), None);
+        assert_eq!(servers.excuse(2, Dependency::Group), Some(NO_MAJORITY));
     }
 
     #[test]

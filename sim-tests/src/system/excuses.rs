@@ -1,0 +1,143 @@
+//! The reasons for which the checkers accept an outcome that an application would notice.
+//!
+//! `testing.md` describes each excuse, and numbers the assumptions of the fault model.
+
+use smalti_sim::reached;
+
+use crate::Excuse;
+
+/// The results of operations, the leases that were held, and one check of each workload's progress
+/// per second.
+const OPERATIONS: &str = "operations";
+pub(super) const TIMESTAMPS: &str = "timestamps";
+pub(super) const DYNAMIC_GROUPS: &str = "groups created at run time";
+
+pub(super) const NO_MAJORITY: Excuse = Excuse {
+    name: "a node had no majority",
+    basis: "assumption 3",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const RECENT_FAULT: Excuse = Excuse {
+    name: "a fault had not ended 10 s earlier",
+    basis: "assumption 2",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const SLOWNESS: Excuse = Excuse {
+    name: "the network or the disks were slow",
+    basis: "assumption 2, and the timeout of the operation",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const LOSSY_GATEWAY: Excuse = Excuse {
+    name: "a client had a lossy path to a gateway",
+    basis: "a client leaves only a gateway that has received no request for 4 s",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const WRONG_CLOCK: Excuse = Excuse {
+    name: "a wall clock was wrong",
+    basis: "a timestamp steps back if the leader's clock is more than 10 s behind",
+    out_of: Some(TIMESTAMPS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const LOST_COPIES: Excuse = Excuse {
+    name: "a majority of the copies was lost",
+    basis: "assumption 4",
+    out_of: None,
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const FEW_COPIES: Excuse = Excuse {
+    name: "a new group may have lost its copies",
+    basis: "assumption 4",
+    out_of: Some(DYNAMIC_GROUPS),
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const NO_BOOTSTRAP_PEER: Excuse = Excuse {
+    name: "a bootstrap peer was removed early",
+    basis: "assumption 5",
+    out_of: None,
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const SICK_LEADER: Excuse = Excuse {
+    name: "a sick worker on the leader was avoided",
+    basis: "open defect: A sick worker on the leader delays each message by 31 s",
+    out_of: None,
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const OUTDATED_PASSIVE_MEMBERS: Excuse = Excuse {
+    name: "passive members accepted a write without a ticket",
+    basis: "open defect: A passive member learns of new tickets only from a member that admits it",
+    out_of: None,
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const UNAUDITED_FILES: Excuse = Excuse {
+    name: "the files of a deleted group were not audited",
+    basis: "open defect: A deleted group that requires tickets can leave data on a node",
+    out_of: None,
+    limit_ppm: 1_000_000,
+};
+
+pub(super) const ALL: &[Excuse] = &[
+    NO_MAJORITY,
+    RECENT_FAULT,
+    SLOWNESS,
+    LOSSY_GATEWAY,
+    WRONG_CLOCK,
+    LOST_COPIES,
+    FEW_COPIES,
+    NO_BOOTSTRAP_PEER,
+    SICK_LEADER,
+    OUTDATED_PASSIVE_MEMBERS,
+    UNAUDITED_FILES,
+];
+
+/// Counts an operation, and the excuse that its outcome has needed.
+pub(super) fn count_operation(excuse: Option<Excuse>) {
+    reached(OPERATIONS);
+    if let Some(excuse) = excuse {
+        reached(excuse.name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_book_lists_exactly_these_excuses() {
+        let book = include_str!("../../../docs/src/testing.md");
+        let (_, section) = book
+            .split_once("### Outcomes that the checkers excuse")
+            .unwrap();
+        let lines = section.lines().take_while(|line| !line.starts_with('#'));
+        let listed = lines.filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
+        let listed = Vec::from_iter(listed.map(|(name, _)| name.to_lowercase()));
+        assert_eq!(listed, Vec::from_iter(ALL.iter().map(|it| it.name)));
+    }
+
+    #[test]
+    fn the_cited_defects_are_open() {
+        let limits = include_str!("../../../docs/src/limits.md");
+        let (_, open) = limits.split_once("## Open defects").unwrap();
+        let defects = ALL
+            .iter()
+            .filter_map(|it| it.basis.strip_prefix("open defect: "));
+        let defects = Vec::from_iter(defects);
+        assert!(!defects.is_empty());
+        for defect in defects {
+            assert!(open.contains(&format!("- **{defect}")), "{defect}");
+        }
+    }
+}
