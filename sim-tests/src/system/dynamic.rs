@@ -18,6 +18,8 @@ use super::writes::WriteLedger;
 
 /// The prefix of the maps that are opened on demand, and that every server hosts.
 pub(super) const TENANTS: &str = "tenant/";
+/// The maximum number of tenants that exist at the same time.
+pub(super) const TENANTS_MAX: usize = 2;
 /// The prefix of the map that every other version of the application opens. No server hosts it.
 pub(super) const SEGMENTS: &str = "segments/";
 
@@ -132,6 +134,12 @@ impl DynamicGroups {
             .iter()
             .find(|it| it.name == name)
             .map(|it| it.stage.get())
+    }
+
+    /// Returns whether all tenants that can be created are established.
+    pub(super) fn has_all_tenants(&self) -> bool {
+        self.find(TENANTS, &[Stage::Established]).len() == TENANTS_MAX
+            || self.is_creation_blocked.get()
     }
 
     fn may_block_creation(&self) -> bool {

@@ -8,8 +8,8 @@ use smalti_sim::internal::abandon_replica;
 use smalti_sim::{AppResult, Control, Workload, operation_enabled, reached};
 
 use super::contract::tolerated_failures;
-use super::dynamic::{Stage, TENANTS};
 use super::run::{SystemRun, host_index};
+use super::workloads::Feature;
 use super::{SECOND, SERVERS};
 
 const CRASHED: &str = "a minority crashed permanently";
@@ -74,9 +74,9 @@ impl Workload for LastingFaultWorkload {
     async fn healed(&self, control: &Control) -> AppResult {
         let run = &self.run;
         // The victims may be bootstrap peers, which the creation of a tenant requires.
+        let has_tenants = run.setup.features.contains(&Feature::Tenants);
         let may_begin = || {
-            run.contract().has_stayed_settled()
-                && run.dynamic.find(TENANTS, &[Stage::New]).is_empty()
+            run.contract().has_stayed_settled() && (!has_tenants || run.dynamic.has_all_tenants())
         };
         control.wait_until(may_begin).await;
         let victims = self.select_victims(control);

@@ -100,7 +100,11 @@ impl Scenario for System {
     }
 
     fn required_points(&self) -> &'static [&'static str] {
-        &[contract::LOSSY_PATH_TOLERATED, lasting::MAJORITY_SERVED]
+        &[
+            contract::LOSSY_PATH_TOLERATED,
+            lasting::MAJORITY_SERVED,
+            intrusion::SECRET_WRITTEN,
+        ]
     }
 
     fn excuses(&self) -> &'static [Excuse] {

@@ -40,10 +40,8 @@ const IDLE_KEYS: std::ops::Range<u32> = 1_000..6_000;
 const LAG_WINDOW: Duration = Duration::from_secs(60);
 
 const REMOVE: OperationKind = OperationKind::command("removal of a device");
-const GET: OperationKind = OperationKind::query("read of a device");
-const EXCESS_READ: OperationKind = OperationKind::query("read beyond the bandwidth").occasional();
-/// The timeout of the final read of the whole map, for which that of the run may be too short.
-const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// A read has no timeout while the client is receiving the results of its other reads.
+const GET: OperationKind = OperationKind::waiting("read of a device");
 
 thread_local! {
     /// The number of values in the memory of the servers, by their round. A run has one thread.
@@ -193,7 +191,7 @@ impl ClientWorkload {
         select! {
             failure = self.watch(actor, &client) => failure,
             failure = self.write(actor, &client) => failure,
-            failure = self.overload(actor, network, &client) => failure,
+            failure = self.overload(&client) => failure,
             failure = self.misbehave(&faulty) => failure,
         }
     }
@@ -265,10 +263,10 @@ impl ClientWorkload {
     }
 
     /// Starts reads of the whole map faster than they can be answered, and finally a single one.
-    async fn overload(&self, actor: Actor<'_>, network: &Network, client: &Client) -> Failure {
+    async fn overload(&self, client: &Client) -> Failure {
         let mut reads = FuturesUnordered::new();
         while phase() < Phase::Check {
-            reads.push(actor.perform(EXCESS_READ, client.contents()));
+            reads.push(client.contents());
             let answers = async {
                 while reads.next().await.is_some() {}
                 std::future::pending::<()>().await;
@@ -279,13 +277,10 @@ impl ClientWorkload {
             }
         }
         drop(reads);
-        let config = self.run.setup.collection_config();
-        let builder = Map::builder(network, DEVICES);
-        let patient: Client = builder
-            .with_config(config.with_command_timeout(FINAL_READ_TIMEOUT))
-            .client()
-            .await?;
-        patient.contents().await?;
+        // The cancelled reads can still occupy the link.
+        while client.contents().await.is_err() {
+            sleep(SECOND).await;
+        }
         self.has_read_all.set(true);
         std::future::pending().await
     }

@@ -14,7 +14,7 @@ use smalti_sim::{
 
 use crate::system::attempts::OperationKind;
 use crate::system::contract::Dependency;
-use crate::system::dynamic::{DELETED, DynamicGroup, Stage, TENANTS};
+use crate::system::dynamic::{DELETED, DynamicGroup, Stage, TENANTS, TENANTS_MAX};
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, opening, serve, server_index};
 use crate::system::writes::{Confirmation, StrongRead};
 use crate::system::{SECOND, SERVERS};
@@ -22,8 +22,6 @@ use crate::values::Payload;
 
 type DynamicMap = Map<u64, Payload>;
 
-/// The maximum number of tenants that exist at the same time.
-const TENANTS_MAX: usize = 2;
 /// The time after which a client abandons a request for a tenant.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const IN_USE: &[Stage] = &[Stage::New, Stage::Established];
@@ -327,10 +325,7 @@ impl Workload for DynamicWorkload {
             return Ok(());
         }
         let groups = &self.run.dynamic;
-        let is_done = || {
-            groups.find(TENANTS, &[Stage::Established]).len() == TENANTS_MAX
-                || groups.is_creation_blocked.get()
-        };
+        let is_done = || groups.has_all_tenants();
         let goal = "all servers host all tenants";
         self.run.eventually(control, goal, is_done, || groups).await
     }

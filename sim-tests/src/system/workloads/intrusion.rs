@@ -27,7 +27,8 @@ const STAFF: TicketClass = unique_id!("staff");
 /// dropped after this number of writes.
 const WRITES_PER_HANDLE: u32 = 3;
 
-const SECRET_WRITTEN: &str = "a write succeeded after tickets had been introduced";
+pub(in crate::system) const SECRET_WRITTEN: &str =
+    "a write succeeded after tickets had been introduced";
 const INTRUDER_TRIED: &str = "a node without a ticket tried to use a map";
 pub(in crate::system) const COVERAGE: &[&str] = &[SECRET_WRITTEN, INTRUDER_TRIED];
 

@@ -200,8 +200,10 @@ impl MachineWorkload {
     /// Executes commands and queries through a gateway, and is never upgraded.
     async fn client(&self, network: &Network, replica: &Replica) -> Failure {
         let connect = async || {
+            let timeout = self.run.setup.effective_command_timeout();
             self.builder(network)
                 .with_state_machine(ReservationMachine::<0>::default())
+                .with_command_timeout(timeout)
                 .client()
                 .await
         };
