@@ -17,7 +17,7 @@ use super::excuses::{NO_MAJORITY, count_operation};
 use super::run::{LIVENESS_LIMIT, POLL_INTERVAL, SystemRun, host_index, is_server, is_terminated};
 use super::{SECOND, lasting};
 
-/// The default timeout of a member's strong read.
+/// The default time in which a quorum must confirm a member's strong read.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECT: OperationKind = OperationKind::query("connection of a client").occasional();
@@ -27,7 +27,7 @@ const CONNECT: OperationKind = OperationKind::query("connection of a client").oc
 enum TimeLimit {
     /// Twice this command timeout, or twice that of the run.
     Command(Option<Duration>),
-    /// The query timeout of a member, or the command timeout of a client.
+    /// The command timeout, or on a member the query timeout if that is longer.
     Query,
     Call(Duration),
     None,
@@ -123,7 +123,7 @@ impl PendingAttempt {
         let mut since = self.began.max(contract.stalled_at(self.host, now));
         let limit = match (self.kind.limit, self.role) {
             (TimeLimit::Command(timeout), _) => 2 * timeout.unwrap_or(command_timeout),
-            (TimeLimit::Query, ActorRole::Member) => QUERY_TIMEOUT,
+            (TimeLimit::Query, ActorRole::Member) => QUERY_TIMEOUT.max(command_timeout),
             (TimeLimit::Query, ActorRole::Client) => command_timeout,
             (TimeLimit::Call(timeout), _) => timeout,
             (TimeLimit::None, _) if contract.is_abandoned(self.host) => return,
