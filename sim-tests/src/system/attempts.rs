@@ -116,6 +116,20 @@ impl PendingAttempt {
         }
     }
 
+    /// Returns the shortest timeout of the operation, if the operation has lasted that long.
+    fn expired_timeout(&self, run: &SystemRun) -> Option<Duration> {
+        let command_timeout = run.setup.effective_command_timeout();
+        let timeout = match (self.kind.limit, self.role) {
+            (TimeLimit::Command(timeout), _) => timeout.unwrap_or(command_timeout),
+            (TimeLimit::Query, ActorRole::Member) => QUERY_TIMEOUT.min(command_timeout),
+            (TimeLimit::Query, ActorRole::Client) => command_timeout,
+            (TimeLimit::Call(timeout), _) => timeout,
+            (TimeLimit::None, _) => return None,
+        };
+        // A clock runs at most 1 % fast.
+        (run.elapsed() >= self.began + timeout * 98 / 100).then_some(timeout)
+    }
+
     fn check_duration(&self, run: &SystemRun) {
         let now = run.elapsed();
         let contract = run.contract();
@@ -252,13 +266,22 @@ impl<'a> Actor<'a> {
     /// # Panics
     /// Panics if no fault explains the outcome.
     pub(super) fn excuse(self, dependency: Dependency, began: Duration, outcome: impl Display) {
-        let host = self.replica.name();
-        let mishap = Mishap {
-            host: host_index(host),
+        self.require_excuse(self.mishap(dependency, began), outcome);
+    }
+
+    fn mishap(self, dependency: Dependency, began: Duration) -> Mishap {
+        Mishap {
+            host: host_index(self.replica.name()),
             is_client: self.role == ActorRole::Client && dependency != Dependency::Connection,
             dependency,
             began,
-        };
+            expired_timeout: None,
+        }
+    }
+
+    fn require_excuse(self, mishap: Mishap, outcome: impl Display) {
+        let host = self.replica.name();
+        let began = mishap.began;
         let excuse = if is_terminated(self.replica) {
             Some(NO_MAJORITY)
         } else {
@@ -294,11 +317,15 @@ impl Attempt<'_> {
             TimeLimit::Call(_) => Dependency::Connection,
             _ => Dependency::Group,
         };
+        let mishap = Mishap {
+            expired_timeout: self.pending.expired_timeout(run),
+            ..self.actor.mishap(dependency, began)
+        };
         for result in results {
             match result {
                 Err(error) if !is_refusal(error) => {
                     let outcome = format_args!("the {} has failed: {error}", kind.name);
-                    self.actor.excuse(dependency, began, outcome);
+                    self.actor.require_excuse(mishap, outcome);
                 }
                 _ => count_operation(None),
             }

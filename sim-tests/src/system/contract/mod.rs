@@ -724,6 +724,7 @@ mod tests {
                 is_client: true,
                 dependency,
                 began: self.now,
+                expired_timeout: None,
             })
         }
 

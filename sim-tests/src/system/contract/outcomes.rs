@@ -32,6 +32,8 @@ pub(in crate::system) struct Mishap {
     pub(in crate::system) dependency: Dependency,
     /// The start of the operation.
     pub(in crate::system) began: Duration,
+    /// The timeout that the operation has reached, if any.
+    pub(in crate::system) expired_timeout: Option<Duration>,
 }
 
 /// A period without progress.
@@ -68,6 +70,8 @@ impl Contract {
         let Mishap { host, began, .. } = mishap;
         let is_recent = |at: Option<Duration>| at.is_some_and(|at| began <= at + OUTAGE_MAX);
         let is_session = mishap.dependency == Dependency::Session;
+        // The latency has a long tail, so the book recommends 25 round trips even for a lease.
+        let is_tight = |timeout| timeout < 25 * 2 * self.links.latency.mean;
         let has_failed = self
             .servers
             .get(&host)
@@ -83,6 +87,7 @@ impl Contract {
             Some(RECENT_FAULT)
         } else if self.is_degraded()
             || is_recent(self.degraded_at)
+            || mishap.expired_timeout.is_some_and(is_tight)
             || (!is_session && (self.has_narrow_link(host) || is_recent(self.packet_faults_at)))
         {
             Some(SLOWNESS)

@@ -89,6 +89,14 @@ pub(super) struct SpaceWorkload {
     has_copy: Cell<bool>,
 }
 
+/// Returns whether the node cannot replicate one of its groups for lack of space.
+fn lacks_space(network: &Network) -> bool {
+    let groups = network.metrics().read().groups;
+    groups
+        .iter()
+        .any(|it| it.unavailable == Some(Unavailable::DiskFull))
+}
+
 impl SpaceWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         Self {
@@ -126,10 +134,26 @@ impl SpaceWorkload {
     }
 
     /// Limits the volume of `replica`, and checks that a part of its reserve always remains free.
-    async fn limit_disk(&self, replica: &Replica, capacity: impl Fn() -> u64) -> Failure {
+    async fn limit_disk(
+        &self,
+        network: &Network,
+        replica: &Replica,
+        capacity: impl Fn() -> u64,
+    ) -> Failure {
         let disk = self.run.control().disk(replica.name());
+        let mut enlargement = 0;
         loop {
-            let capacity = capacity();
+            // Smalti never deletes the backups that a recovery has written. As the runbook says,
+            // the operator provides their space if a group cannot be replicated.
+            let backups = disk
+                .files()
+                .into_iter()
+                .filter(|(name, _)| name.ends_with(".backup"));
+            let backups_len = backups.map(|(_, len)| len).sum();
+            if backups_len > enlargement && self.run.has_operator.get() && lacks_space(network) {
+                enlargement = backups_len;
+            }
+            let capacity = capacity() + enlargement;
             disk.set_faults(DiskFaults::default().with_capacity_bytes(capacity));
             let files = disk.files();
             let free = capacity.saturating_sub(files.values().sum());
@@ -291,11 +315,7 @@ impl SpaceWorkload {
         let config = self.run.setup.collection_config();
         let map = builder.with_config(config).reader().await?;
         loop {
-            let groups = network.metrics().read().groups;
-            if groups
-                .iter()
-                .any(|it| it.unavailable == Some(Unavailable::DiskFull))
-            {
+            if lacks_space(network) {
                 reached(DOWNLOAD_POSTPONED);
             }
             self.has_copy.set(map.status().is_online);
@@ -334,7 +354,7 @@ impl Workload for SpaceWorkload {
         };
         serve(&replica, async {
             select! {
-                failure = self.limit_disk(&replica, capacity) => failure,
+                failure = self.limit_disk(&network, &replica, capacity) => failure,
                 failure = work => failure,
             }
         })
