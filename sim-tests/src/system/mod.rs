@@ -234,10 +234,8 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
             builder
         });
     // A new server must copy the others' data, which takes minutes on the slowest links.
-    if run.setup.features.contains(&Feature::Space)
-        && let Some(bandwidth) = run.setup.faults.links.bandwidth
-    {
-        let transfer = Duration::from_secs(space::CAPACITY_MAX / bandwidth);
+    if run.setup.features.contains(&Feature::Space) {
+        let transfer = run.setup.transfer_time(space::CAPACITY_MAX);
         deployment = deployment.progress_deadline(120 * SECOND + transfer);
     }
     if run.setup.shares_dns_cache {
