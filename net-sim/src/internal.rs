@@ -27,3 +27,11 @@ pub const fn with_groups_max(mut simulation: crate::Simulation, max: usize) -> c
     simulation.groups_max = Some(max);
     simulation
 }
+
+/// Lets the run continue and end without `replica`, whose fault is never repaired.
+///
+/// The orchestrator no longer lists or awaits the replica. In contrast to a scale-down, the process
+/// is not stopped, and the DNS record remains.
+pub fn abandon_replica(orchestrator: &crate::Orchestrator, replica: &str) {
+    orchestrator.abandon(replica);
+}

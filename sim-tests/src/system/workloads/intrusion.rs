@@ -13,6 +13,7 @@ use smalti_core::tickets::{Holder, Ticket, TicketClass, TicketPredicate};
 use smalti_core::{Network, unique_id};
 use smalti_sim::{AppResult, Control, Replica, Workload, reached, sleep, timeout};
 
+use crate::system::excuses::OUTDATED_PASSIVE_MEMBERS;
 use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 
@@ -26,7 +27,8 @@ const STAFF: TicketClass = unique_id!("staff");
 /// dropped after this number of writes.
 const WRITES_PER_HANDLE: u32 = 3;
 
-const SECRET_WRITTEN: &str = "a write succeeded after tickets had been introduced";
+pub(in crate::system) const SECRET_WRITTEN: &str =
+    "a write succeeded after tickets had been introduced";
 const INTRUDER_TRIED: &str = "a node without a ticket tried to use a map";
 pub(in crate::system) const COVERAGE: &[&str] = &[SECRET_WRITTEN, INTRUDER_TRIED];
 
@@ -135,6 +137,7 @@ impl IntrusionWorkload {
                 if let Some(Ok(write)) = timeout(SECOND, map.insert(0, false)).await {
                     let is_protected = protected.contains(&write.version.generation);
                     assert!(!is_protected, "a node without a ticket has written");
+                    reached(OUTDATED_PASSIVE_MEMBERS.name);
                 }
                 let has_secret = map.view().values().any(|is_secret| *is_secret);
                 assert!(!has_secret, "a node without a ticket has read a secret");
