@@ -15,7 +15,7 @@ use super::engine::{Completion, Script, host_name};
 use super::handles::{AppHandle, OpenRequest, TypedHandle};
 use super::journal::{Declaration, HandleRole, Method, Stamp};
 use super::process::AppProcess;
-use super::world::{LastingFault, Subject};
+use super::world::{PermanentFault, Subject};
 
 pub(super) const OPERATOR_NEEDED: &str = "an operator recovered the group or resolved a conflict";
 pub(super) const MINORITY_FAILED: &str = "the majority made progress during a lasting fault";
@@ -181,7 +181,7 @@ impl Script {
     }
 
     /// Checks that the other members make progress while one of them has failed permanently.
-    async fn fail_minority(&self, fault: LastingFault, mut members: Vec<usize>) {
+    async fn fail_minority(&self, fault: PermanentFault, mut members: Vec<usize>) {
         let StepAction::Node(action) = fault.action else {
             unreachable!("a lasting fault is an action of the environment")
         };

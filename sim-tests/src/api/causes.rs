@@ -237,7 +237,7 @@ impl Journal {
             .any(|other| *other != node)
     }
 
-    /// Returns whether `call` is a transfer that meets another one, or the new leader of another one.
+    /// Returns whether `call` is a transfer that begins during or shortly after another one.
     fn follows_transfer(&self, call: &CallRecord) -> bool {
         let is_transfer =
             |it: &CallRecord| matches!(it.method, Method::Transfer | Method::FutileTransfer);

@@ -64,7 +64,7 @@ impl Journal {
             .map(|call| call.period.from)
     }
 
-    /// Returns the start of the first departure of `process` that may have taken effect in `period`.
+    /// Returns the start of the first departure of `process` that may take effect in `period`.
     pub(super) fn first_departure(&self, process: ProcessIndex, period: Period) -> Option<Stamp> {
         // `Leases::leave` ends the session even if it fails.
         let ends_session = |call: &&CallRecord| {

@@ -52,8 +52,8 @@ impl Journal {
             .filter(|_| !self.setup.is_durable)
     }
 
-    /// Returns whether the guest has forced a generation of its own, and has been admitted by the end
-    /// of `period`. Its generation then conflicts with that of the members.
+    /// Returns whether the guest has forced a new generation, and has been admitted by the end of
+    /// `period`. Its generation then conflicts with that of the members.
     fn has_forced_generation(&self, period: Period) -> bool {
         let forces = |call: &CallRecord| {
             matches!(

@@ -9,7 +9,7 @@ use smalti_sim::rng::{Streams, below};
 use super::WorldKind;
 use super::actions::{ARGUMENTS, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction};
 use super::world::{
-    Credential, LastingFault, NodeSettings, Protection, Subject, World, WorldSetup, WorldStep,
+    Credential, NodeSettings, PermanentFault, Protection, Subject, World, WorldSetup, WorldStep,
 };
 
 /// The share of the seeds that enable an optional action, in percent.
@@ -90,7 +90,7 @@ fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
     };
     let nodes = (0..count).map(settings).collect();
     let members = count - usize::from(guest.is_some());
-    let lasting_fault = (members >= 3 && dice.percent(30)).then(|| LastingFault {
+    let lasting_fault = (members >= 3 && dice.percent(30)).then(|| PermanentFault {
         node: dice.below(members),
         action: StepAction::Node(dice.pick(&FAULTS)),
     });

@@ -47,7 +47,7 @@ pub(super) struct WorldSetup {
     /// Whether the hosts run on turmoil, which is slower than the simulator's own executor.
     pub(super) uses_turmoil: bool,
     /// The fault of one node that begins after the audit and never ends.
-    pub(super) lasting_fault: Option<LastingFault>,
+    pub(super) lasting_fault: Option<PermanentFault>,
 }
 
 /// The feature that a world uses.
@@ -95,7 +95,7 @@ pub(super) enum Credential {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LastingFault {
+pub(super) struct PermanentFault {
     pub(super) node: usize,
     /// A crash, a partition or a freeze.
     pub(super) action: StepAction,
@@ -244,7 +244,7 @@ impl World {
         setup.nodes = settings.collect();
         setup.lasting_fault = setup.lasting_fault.and_then(|fault| {
             let node = renumber(fault.node)?;
-            Some(LastingFault { node, ..fault })
+            Some(PermanentFault { node, ..fault })
         });
 
         let steps = self.steps.iter().copied().enumerate();

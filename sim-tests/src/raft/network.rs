@@ -100,7 +100,7 @@ impl StreamOrder {
 
 /// The messages in one direction between two nodes.
 #[derive(Debug, Default)]
-struct DirectedPath {
+struct MemberPath {
     order: StreamOrder,
     /// The messages that a partition holds back.
     held: VecDeque<(u32, Envelope)>,
@@ -130,7 +130,7 @@ pub(super) struct BondedNetwork {
     nodes: u32,
     rules: BondRules,
     pairs: Vec<NodePair>,
-    paths: Vec<DirectedPath>,
+    paths: Vec<MemberPath>,
     rng: ChaCha8Rng,
 }
 
@@ -144,7 +144,7 @@ impl BondedNetwork {
             nodes,
             rules,
             pairs: (0..squared).map(|_| NodePair::default()).collect(),
-            paths: (0..squared).map(|_| DirectedPath::default()).collect(),
+            paths: (0..squared).map(|_| MemberPath::default()).collect(),
             rng,
         }
     }

@@ -185,7 +185,7 @@ impl Journal {
     /// Returns whether a client may have been unable to release a key in `period`, because the
     /// group had no writer, or whether a recovery has made all keys wait for their TTL.
     fn has_abandoned_session(&self, period: Period) -> bool {
-        // `Groups::leave` releases no lease, and `Leases::leave` none of a handle that is opened later.
+        // `Groups::leave` releases no lease. `Leases::leave` misses the handles that open later.
         let abandons = |leave: &CallRecord| {
             let is_later = |it: &HandleRecord| {
                 it.process == leave.process

@@ -91,11 +91,11 @@ impl MapRecords {
 }
 
 /// The keys of one generation, as independent registers.
-struct Registers {
+struct KeyRegisters {
     initial: KeyValue,
 }
 
-impl Model for Registers {
+impl Model for KeyRegisters {
     type Op = (u8, KeyOperation);
     type Output = KeyValue;
     type State = KeyValue;
@@ -218,7 +218,7 @@ impl Journal {
         } else {
             KeyValue::Known(None)
         };
-        match Checker::new(Registers { initial }).check(&self.history_of(generation)) {
+        match Checker::new(KeyRegisters { initial }).check(&self.history_of(generation)) {
             CheckResult::Linearizable => Ok(excuse.filter(|_| !is_explained)),
             CheckResult::NotLinearizable(example) => Err(format!(
                 "the history of a key in one generation of the map is not linearizable: {example}"
