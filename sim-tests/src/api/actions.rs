@@ -147,6 +147,17 @@ impl StepAction {
         }
     }
 
+    /// Returns whether the action has no result that the journal could record.
+    pub(super) const fn is_local(self) -> bool {
+        matches!(
+            self,
+            Self::Group(GroupCall::DropHandle | GroupCall::DropAll)
+                | Self::Map(MapCall::LocalRead)
+                | Self::Lease(LeaseCall::DropLease)
+                | Self::Guest(GuestCall::ReceiveCredentials)
+        )
+    }
+
     /// Returns the action as the API calls that it makes.
     pub(super) fn describe(self, argument: u8) -> String {
         let argument = Argument(argument);
@@ -223,7 +234,7 @@ fn describe_map_call(call: MapCall, argument: Argument) -> String {
         MapCall::Commit => "commit(insert both keys of the pair)".to_owned(),
         MapCall::Extend => "extend(both keys of the pair)".to_owned(),
         MapCall::RemoveMany => {
-            ["remove_many(pair)", "remove_range(pair)", "clear()"][variant].into()
+            ["remove_many(pair)", "remove_range(large)", "clear()"][variant].into()
         }
         MapCall::Expire => {
             let calls = [

@@ -26,8 +26,8 @@ pub(super) const NOTHING_REMAINED: &str = "no task and no file of the group rema
 const RECREATED_WITHIN: Duration = Duration::from_secs(150);
 /// The time in which the calls of an audit must end. It includes the expiry of a lease.
 const AUDITED_WITHIN: Duration = Duration::from_secs(40);
-/// The argument with which `RemoveMany` clears the map.
-const CLEAR: Argument = Argument(2);
+/// The argument with which `RemoveMany` removes the large values.
+const LARGE_VALUES: Argument = Argument(1);
 
 impl Script {
     pub(super) async fn finish(&self, seed: u64, steps: &[Completion]) {
@@ -66,7 +66,7 @@ impl Script {
             .wait(AUDITED_WITHIN, || running.iter().all(Completion::is_done))
             .await
         {
-            self.journal().fail(format!(
+            self.journal().time_out(format!(
                 "after the last step, a node takes too long to {goal}"
             ));
         }
@@ -141,7 +141,7 @@ impl Script {
             FAILOVER
         };
         let mut operator_turn = 0;
-        while self.journal().violation.is_none() {
+        while !self.journal().has_failed() {
             let reports = Rc::new(RefCell::new(Vec::new()));
             let shared = reports.clone();
             self.on_each(members, "open the group", async move |process| {
@@ -160,7 +160,9 @@ impl Script {
             }
             let waited = start.until(now).length();
             if waited > limit {
-                self.journal().fail(format!("after the last step, the members do not come online in one generation: {reports:?}"));
+                let violation =
+                    "after the last step, the members do not come online in one generation";
+                self.journal().time_out(format!("{violation}: {reports:?}"));
             }
             if excuse.is_some() && waited > FAILOVER * (1 + operator_turn) {
                 let node = members[operator_turn as usize % members.len()];
@@ -190,7 +192,7 @@ impl Script {
             Ok(())
         })
         .await;
-        if self.journal().violation.is_some() {
+        if self.journal().has_failed() {
             return;
         }
         self.begin_outage(fault.node, action, None);
@@ -253,7 +255,7 @@ impl Script {
         };
         if !self.wait(FAILOVER, || remaining_file().is_none()).await {
             let name = remaining_file().unwrap_or_default();
-            self.journal().fail(format!(
+            self.journal().time_out(format!(
                 "a file of the group remains on a node after its deletion: {name}"
             ));
         }
@@ -293,10 +295,9 @@ impl AppProcess {
         let status = handle.member().expect("a writer is a member").status();
         if status.is_online && self.journal().map.has_large_values {
             // A node with a full disk may need the space to catch up. The oracles check the result.
-            drop(
-                self.call_map_with(&handle, MapCall::RemoveMany, CLEAR)
-                    .await,
-            );
+            for call in [MapCall::Read, MapCall::RemoveMany] {
+                drop(self.call_map_with(&handle, call, LARGE_VALUES).await);
+            }
         }
         let generation = status
             .generation
@@ -366,6 +367,10 @@ impl AppProcess {
             map.online().await?;
         }
         self.call_map_with(handle, MapCall::Read, argument).await?;
+        while self.has_read_expiring_key() {
+            sleep(Duration::from_secs(1)).await;
+            self.call_map_with(handle, MapCall::Read, argument).await?;
+        }
         // Writes resume a few seconds after a removal has freed the disk.
         while let Err(error) = self.call_map_with(handle, MapCall::Insert, argument).await {
             if error.kind() != ErrorKind::LimitExceeded {

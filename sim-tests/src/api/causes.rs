@@ -18,8 +18,8 @@ use super::world::Subject;
 const DEPARTURE_WINDOW: Duration = Duration::from_secs(15);
 /// The limit of a transfer of the leadership, which is two election timeouts of the slowest node.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
-/// The time within which a member must come online if nothing prevents that.
-const ONLINE_WITHIN: Duration = FAILOVER;
+/// The time within which a member must come online, and a watch must reach a committed version.
+const CATCH_UP: Duration = FAILOVER;
 
 /// The kinds of errors that the worlds must reach, each with its coverage point.
 pub(super) const ERROR_KINDS: [(ErrorKind, &str); 8] = [
@@ -43,15 +43,13 @@ impl Journal {
         }
         match &call.result {
             CallResult::Failed(failure) => self.check_failure(call, failure),
-            _ if call.method == Method::OpenOnline && call.period.length() > ONLINE_WITHIN => {
-                let period = call
-                    .period
-                    .until
-                    .minus(ONLINE_WITHIN)
-                    .until(call.period.until);
+            _ if matches!(call.method, Method::OpenOnline | Method::Watch)
+                && call.period.length() > CATCH_UP =>
+            {
+                let period = call.period.until.minus(CATCH_UP).until(call.period.until);
                 self.check_unavailability(call, period).map_err(|()| {
                     format!(
-                        "a member does not come online without a cause: {}",
+                        "a handle does not catch up without a cause: {}",
                         self.describe(call)
                     )
                 })
@@ -69,7 +67,9 @@ impl Journal {
             && !self.explains_stop(handle.process, handle.period.from.until(now), reason)
         {
             let node = process.node;
-            self.fail(format!("a handle has stopped although no call of the application explains that: {reason} (on n{node})"));
+            let violation =
+                "a handle has stopped although no call of the application explains that";
+            self.fail(format!("{violation}: {reason} (on n{node})"));
         }
     }
 

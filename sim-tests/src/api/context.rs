@@ -141,7 +141,10 @@ impl Journal {
 
     /// Returns the periods in which a fault or the failover after it can delay or fail a call.
     pub(super) fn disturbances(&self) -> impl Iterator<Item = Period> {
-        let faults = self.faults.iter().map(|fault| {
+        // The members must not depend on a guest.
+        let matters =
+            |fault: &&FaultRecord| !self.setup.is_guest(fault.node) || self.admitted.is_some();
+        let faults = self.faults.iter().filter(matters).map(|fault| {
             let has_restarted = matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash);
             let is_cold = has_restarted && self.setup.is_diskless && fault.node == 0;
             fault.period.extended(if is_cold {
@@ -187,16 +190,12 @@ impl Journal {
     }
 
     fn tolerates(&self, fault: &FaultRecord) -> bool {
-        // Without a bootstrap list, a node that reaches no member creates the group again.
         let period = fault.period.extended(FAILOVER);
         let opens = self
             .handles
             .iter()
             .filter(|handle| handle.role != HandleRole::Client);
-        let mut creators = opens
-            .clone()
-            .map(|it| it.period.from.until(it.online.min(it.period.until)));
-        if self.setup.uses_mdns && creators.any(|creator| creator.overlaps(period)) {
+        if self.setup.uses_mdns && opens.clone().any(|it| self.may_create_again(it, fault)) {
             return false;
         }
         if self.setup.is_durable {
@@ -228,6 +227,31 @@ impl Journal {
             }
             _ => true,
         }
+    }
+
+    /// Returns whether `fault` can hide all members from a node that opens the group without a copy.
+    /// If the node has no bootstrap list, it then creates the group again.
+    fn may_create_again(&self, handle: &HandleRecord, fault: &FaultRecord) -> bool {
+        let node = self.process(handle.process).node;
+        let opening = handle
+            .period
+            .from
+            .until(handle.online.min(handle.period.until));
+        let before = Stamp::default().until(opening.until);
+        let was_online = |it: &HandleRecord| {
+            self.process(it.process).node == node
+                && it.role != HandleRole::Client
+                && it.online < opening.from
+        };
+        let erases = [Method::Leave, Method::Delete];
+        let has_copy = self.setup.is_durable
+            && self.handles.iter().any(was_online)
+            && erases
+                .into_iter()
+                .all(|it| self.effective_calls(it, before).next().is_none());
+        let is_hidden = matches!(fault.action, NodeAction::Partition | NodeAction::Freeze)
+            || !self.has_writer(opening);
+        opening.overlaps(fault.period.extended(FAILOVER)) && !has_copy && is_hidden
     }
 
     /// Returns whether the process of `node` that stopped at `at` had opened or hosted the group.

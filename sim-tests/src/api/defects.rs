@@ -1,14 +1,16 @@
 //! The open defects that the worlds find.
 //!
-//! Each defect has a saved world that must fail, and a predicate that excuses the runs with that
-//! defect, so that frequent failures do not hide rare ones. The fix of a defect moves its world to
-//! the regression tests, and deletes its entry here.
+//! Each defect has a saved world that must fail, and a predicate that excuses the violations which
+//! it causes, so that frequent failures do not hide rare ones. The fix of a defect moves its world
+//! to the regression tests, and deletes its entry here.
 
 use super::actions::{AdminCommand, NodeAction};
 use super::context::FAILOVER;
 use super::journal::{
-    CallRecord, CallResult, Declaration, HandleRecord, HandleRole, Journal, Method, Stamp,
+    CallRecord, CallResult, Declaration, FaultRecord, HandleRecord, HandleRole, Journal, Method,
+    Stamp,
 };
+use super::leases::model::WITHOUT_WRITER;
 use super::world::{Credential, Protection};
 use crate::Excuse;
 
@@ -17,7 +19,7 @@ pub(super) struct OpenDefect {
     pub(super) excuse: Excuse,
     /// The name of the saved world in `worlds/open`.
     pub(super) world: &'static str,
-    /// Returns whether the defect explains the violation of a run.
+    /// Returns whether the defect explains a violation of a run.
     pub(super) explains: fn(&Journal, &str) -> bool,
 }
 
@@ -34,10 +36,10 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     OpenDefect {
         excuse: excuse(
             "Deleted data returns with a node that has missed more than eight deletions",
-            20_000,
+            10_000,
         ),
         world: "nine-missed-deletions",
-        explains: |journal, _| has_missed_nine_deletions(journal),
+        explains: missed_deletions,
     },
     OpenDefect {
         excuse: excuse(
@@ -45,22 +47,15 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             20_000,
         ),
         world: "two-holders",
-        explains: |journal, violation| {
-            !journal.setup.is_durable
-                && (violation.contains("two holders") || violation.contains("fencing token"))
-                && violation.contains("of a Client")
-        },
+        explains: two_holders,
     },
     OpenDefect {
         excuse: excuse(
             "A deletion that the members have ignored can take effect later",
-            20_000,
+            50_000,
         ),
         world: "ignored-deletion",
-        explains: |journal, violation| {
-            has_ignored_deletion(journal)
-                && (violation.contains("delet") || violation.contains("a new generation"))
-        },
+        explains: ignored_command,
     },
     OpenDefect {
         excuse: excuse(
@@ -68,41 +63,7 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             50_000,
         ),
         world: "guest-fills-host",
-        explains: |journal, violation| {
-            journal.has_guest_groups
-                && journal
-                    .processes
-                    .iter()
-                    .any(|it| it.hosts_since < Stamp::NEVER)
-                && violation.contains("joined the maximum")
-        },
-    },
-    OpenDefect {
-        excuse: excuse(
-            "`Groups::leave` can report the shutdown of a running node",
-            20_000,
-        ),
-        world: "leave-reports-shutdown",
-        explains: |_, violation| {
-            violation.starts_with("Leave fails with Stopped")
-                && violation.contains("the node has shut down")
-        },
-    },
-    OpenDefect {
-        excuse: excuse(
-            "In a group of three, a rolled-back voter never counts again",
-            20_000,
-        ),
-        world: "rolled-back-voter",
-        explains: |journal, violation| has_unreplaced_rollback(journal) && is_outage(violation),
-    },
-    OpenDefect {
-        excuse: excuse(
-            "`leave` can report the last durable copy although another writer is online",
-            5_000,
-        ),
-        world: "leave-during-handover",
-        explains: |journal, violation| has_refused_departure(journal) && is_outage(violation),
+        explains: full_host,
     },
     OpenDefect {
         excuse: excuse(
@@ -110,17 +71,23 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             5_000,
         ),
         world: "host-joins-deleted-group",
-        explains: |journal, violation| {
-            let is_hosted = journal
-                .processes
-                .iter()
-                .any(|it| it.hosts_since < Stamp::NEVER);
-            let has_crashed = journal
-                .faults
-                .iter()
-                .any(|it| it.action == NodeAction::Crash);
-            is_hosted && has_crashed && violation.ends_with("end the tasks of the group")
-        },
+        explains: stale_host,
+    },
+    OpenDefect {
+        excuse: excuse(
+            "`Groups::leave` can report the shutdown of a running node",
+            5_000,
+        ),
+        world: "leave-reports-shutdown",
+        explains: false_shutdown,
+    },
+    OpenDefect {
+        excuse: excuse(
+            "`leave` can report the last durable copy although another writer is online",
+            5_000,
+        ),
+        world: "leave-during-handover",
+        explains: false_last_copy,
     },
     OpenDefect {
         excuse: excuse(
@@ -128,7 +95,15 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             5_000,
         ),
         world: "cancelled-open-stops-member",
-        explains: |journal, violation| has_cancelled_restart(journal) && is_outage(violation),
+        explains: cancelled_restart,
+    },
+    OpenDefect {
+        excuse: excuse(
+            "In a group of three, a rolled-back voter never counts again",
+            10_000,
+        ),
+        world: "rolled-back-voter",
+        explains: distrusted_voter,
     },
     OpenDefect {
         excuse: excuse(
@@ -136,24 +111,124 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
             5_000,
         ),
         world: "frozen-member-denies-client",
-        explains: |journal, violation| {
-            !journal.faults.is_empty()
-                && violation.starts_with("Open fails with PermissionDenied")
-                && violation.contains("lacks a valid ticket")
-        },
+        explains: false_denial,
     },
 ];
 
-/// Returns whether an open was cancelled while it replaced a member that cannot be passive.
-fn has_cancelled_restart(journal: &Journal) -> bool {
-    let members = || {
-        journal
-            .handles
-            .iter()
-            .filter(|handle| handle.role != HandleRole::Client)
+fn contains_any(violation: &str, phrases: &[&str]) -> bool {
+    phrases.iter().any(|phrase| violation.contains(phrase))
+}
+
+/// Returns whether a violation is a lack of progress during the steps, and not a wrong result.
+fn is_outage(violation: &str) -> bool {
+    let phrases = [
+        "fails with TimedOut",
+        "fails with Unavailable",
+        "Leave fails with FailedPrecondition",
+        "does not catch up",
+        "a request waits",
+        "a lease is lost",
+    ];
+    contains_any(violation, &phrases)
+}
+
+fn is_lasting_outage(violation: &str) -> bool {
+    is_outage(violation) || violation.starts_with("after the last step")
+}
+
+/// Returns whether a violation is an effect of a generation that appears or ends unexpectedly.
+fn concerns_generations(violation: &str) -> bool {
+    contains_any(violation, &["generation", "the group was deleted"])
+}
+
+fn members(journal: &Journal) -> impl Iterator<Item = &HandleRecord> {
+    journal
+        .handles
+        .iter()
+        .filter(|handle| handle.role != HandleRole::Client)
+}
+
+fn is_hosted(journal: &Journal) -> bool {
+    journal
+        .processes
+        .iter()
+        .any(|process| process.hosts_since < Stamp::NEVER)
+}
+
+fn missed_deletions(journal: &Journal, violation: &str) -> bool {
+    let was_member = |fault: &&FaultRecord| {
+        let mut earlier = members(journal).filter(|handle| handle.period.from < fault.period.until);
+        is_hosted(journal)
+            || earlier.any(|handle| journal.process(handle.process).node == fault.node)
     };
+    // A node needs some time to reconnect, and a member with a wrong key type stops.
+    let faults = journal.faults.iter().filter(was_member);
+    let absences = faults.map(|fault| fault.period.extended(FAILOVER));
+    let stopped = journal.first_mistyped_member(Declaration::WrongKeyType);
+    let has_missed_nine = absences
+        .chain(stopped.map(|at| at.until(Stamp::NEVER)))
+        .any(|absence| {
+            let deletions = journal.deletions.iter();
+            deletions
+                .filter(|it| absence.contains(it.at.until(it.at)))
+                .count()
+                > 8
+        });
+    has_missed_nine && (concerns_generations(violation) || is_outage(violation))
+}
+
+fn two_holders(journal: &Journal, violation: &str) -> bool {
+    !journal.setup.is_durable
+        && violation.contains(WITHOUT_WRITER)
+        && violation.contains("of a Client")
+}
+
+/// Checks for a command that the guest's own member has executed before the guest had a ticket.
+fn ignored_command(journal: &Journal, violation: &str) -> bool {
+    let has_effect = |call: &CallRecord| match call.method {
+        Method::Admin(Some(AdminCommand::Delete)) => !call.is_refused(),
+        Method::Admin(Some(AdminCommand::Create)) => call.result == CallResult::Succeeded,
+        _ => false,
+    };
+    journal.setup.guest == Some(Credential::Ticket)
+        && journal.admitted.is_some()
+        && journal.calls.iter().any(has_effect)
+        && (concerns_generations(violation) || is_outage(violation))
+}
+
+fn full_host(journal: &Journal, violation: &str) -> bool {
+    journal.has_guest_groups && is_hosted(journal) && violation.contains("joined the maximum")
+}
+
+fn stale_host(journal: &Journal, violation: &str) -> bool {
+    let has_crashed = journal
+        .faults
+        .iter()
+        .any(|it| it.action == NodeAction::Crash);
+    is_hosted(journal) && has_crashed && violation.ends_with("end the tasks of the group")
+}
+
+fn false_shutdown(_: &Journal, violation: &str) -> bool {
+    violation.starts_with("Leave fails with Stopped")
+        && violation.contains("the node has shut down")
+}
+
+fn false_last_copy(journal: &Journal, violation: &str) -> bool {
+    const REFUSAL: &str = "last durable copy";
+    // The group has no usable leader while such a call waits.
+    let has_stalled = |call: &CallRecord| match &call.result {
+        CallResult::Failed(failure) if failure.message.contains(REFUSAL) => {
+            call.period.length() > FAILOVER && journal.has_successor(call)
+        }
+        _ => false,
+    };
+    violation.contains(REFUSAL) || (journal.calls.iter().any(has_stalled) && is_outage(violation))
+}
+
+/// Checks for an open that was cancelled while it replaced a member that cannot be passive.
+fn cancelled_restart(journal: &Journal, violation: &str) -> bool {
     let replaces = |new: &HandleRecord| {
-        members().any(|old| {
+        members(journal).any(|old| {
             old.process == new.process
                 && old.declaration != new.declaration
                 && old.period.until < new.period.until
@@ -170,68 +245,34 @@ fn has_cancelled_restart(journal: &Journal) -> bool {
         .filter_map(|call| call.handle);
     journal.setup.is_durable
         && journal.setup.protection == Protection::Tickets
-        && cancelled.any(|it| replaces(journal.handle(it)))
+        && cancelled.any(|handle| replaces(journal.handle(handle)))
+        && is_outage(violation)
 }
 
-fn has_missed_nine_deletions(journal: &Journal) -> bool {
-    // A node needs some time to reconnect, and a member with a wrong key type stops.
-    let absences = journal
-        .faults
-        .iter()
-        .map(|fault| fault.period.extended(FAILOVER));
-    let stopped = journal.first_mistyped_member(Declaration::WrongKeyType);
-    absences
-        .chain(stopped.map(|at| at.until(Stamp::NEVER)))
-        .any(|absence| {
-            let deletions = journal.deletions.iter();
-            deletions
-                .filter(|it| absence.contains(it.at.until(it.at)))
-                .count()
-                > 8
-        })
-}
-
-/// Returns whether a member has failed to leave, although a writer could have replaced it.
-fn has_refused_departure(journal: &Journal) -> bool {
-    journal.calls.iter().any(|call| {
-        let is_last = matches!(&call.result, CallResult::Failed(it) if it.message.contains("last durable copy"));
-        is_last && journal.has_successor(call)
-    })
-}
-
-/// Returns whether the guest has deleted its own member, and has received a ticket afterwards.
-fn has_ignored_deletion(journal: &Journal) -> bool {
-    let deletes = |call: &CallRecord| {
-        call.method == Method::Admin(Some(AdminCommand::Delete)) && !call.is_refused()
-    };
-    journal.setup.guest == Some(Credential::Ticket)
-        && journal.admitted.is_some()
-        && journal.calls.iter().any(deletes)
-}
-
-/// Returns whether a node was rolled back while no fourth writer could take its vote.
-fn has_unreplaced_rollback(journal: &Journal) -> bool {
+/// Checks for a rollback without a fourth writer, after which another voter has failed or left.
+fn distrusted_voter(journal: &Journal, violation: &str) -> bool {
     let mut rollbacks = journal
         .faults
         .iter()
         .filter(|it| it.action == NodeAction::RollBack);
-    rollbacks.any(|rollback| {
+    let has_lost_second_voter = rollbacks.any(|rollback| {
+        let later = rollback.period.until.until(Stamp::NEVER);
+        let mut faults = journal.faults.iter();
         journal
             .writer_nodes(rollback.period.extended(FAILOVER))
             .len()
             < 3
-    })
+            && (faults.any(|fault| fault.period.from > later.from)
+                || journal
+                    .calls
+                    .iter()
+                    .any(|it| it.method == Method::Leave && it.period.overlaps(later)))
+    });
+    has_lost_second_voter && is_lasting_outage(violation)
 }
 
-/// Returns whether a violation is a lack of progress, as opposed to a wrong result.
-fn is_outage(violation: &str) -> bool {
-    let phrases = [
-        "after the last step",
-        "without a cause: the",
-        "does not come online",
-        "a request waits",
-        "a lease is lost",
-        "Leave fails",
-    ];
-    phrases.iter().any(|phrase| violation.contains(phrase))
+fn false_denial(journal: &Journal, violation: &str) -> bool {
+    !journal.faults.is_empty()
+        && violation.starts_with("Open fails with PermissionDenied")
+        && violation.contains("lacks a valid ticket")
 }

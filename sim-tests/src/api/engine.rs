@@ -33,7 +33,8 @@ pub(super) fn host_name(node: usize) -> String {
     format!("n{node}")
 }
 
-/// A finished run, whose outcome does not yet take the open defects into account.
+/// A finished run. Its outcome has only the failures that the simulator has detected, such as a
+/// panic, and its journal has the violations of the oracles.
 pub(super) struct CheckedRun {
     pub(super) outcome: Outcome,
     pub(super) journal: Journal,
@@ -72,7 +73,6 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
         .coverage
         .reach_times(OPERATIONS, journal.calls.len() as u64);
     outcome.coverage.add(&journal.coverage);
-    outcome.failure = outcome.failure.or_else(|| journal.violation.clone());
     CheckedRun { outcome, journal }
 }
 
@@ -170,7 +170,7 @@ impl Script {
         }
         let has_started = || self.run.inboxes.borrow().len() == setup.nodes.len();
         if !self.wait(Duration::from_secs(10), has_started).await {
-            return self.journal().fail("a node does not start".to_owned());
+            return self.journal().time_out("a node does not start".to_owned());
         }
         if setup.guest.is_some() {
             // The book requires that the members create the group before a guest does.
@@ -187,15 +187,15 @@ impl Script {
     }
 
     async fn play_step(&self, step: WorldStep) -> Option<Completion> {
-        if self.journal().violation.is_some() {
+        if self.journal().has_failed() {
             return None;
         }
         self.control.note(&step.to_string());
         tracing::info!("step: {step}");
-        self.journal().coverage.reach(step.action.coverage_point());
         let mut completion = None;
         match step.action {
             StepAction::Node(action) => {
+                self.journal().coverage.reach(step.action.coverage_point());
                 self.perform_node_action(step.node, action, Argument(step.argument))
                     .await
             }
@@ -256,7 +256,7 @@ impl Script {
             self.journal().advance(now);
             self.advance_outages();
             has_held = holds();
-            has_held || now >= deadline || self.journal().violation.is_some()
+            has_held || now >= deadline || self.journal().has_failed()
         };
         self.control.wait_until(is_over).await;
         has_held

@@ -2,9 +2,8 @@
 //!
 //! The open defects in [`defects`](super::defects) are the only other excuses.
 
-use super::actions::{AdminCommand, NodeAction};
-use super::journal::{CallRecord, Declaration, FaultRecord, Journal, Method, Period};
-use super::world::Credential;
+use super::actions::NodeAction;
+use super::journal::{Declaration, FaultRecord, Journal, Period};
 use crate::Excuse;
 
 /// The coverage point that counts the calls and the leases of a run.
@@ -43,27 +42,11 @@ impl Journal {
             return None;
         }
         let mut faults = self.untolerated_faults();
-        if faults.any(|fault| fault.period.from <= period.until)
-            || self.has_forced_generation(period)
-        {
+        if faults.any(|fault| fault.period.from <= period.until) {
             return Some(LOST_MAJORITY);
         }
         self.excuse_wrong_type(Declaration::WrongKeyType, period)
             .filter(|_| !self.setup.is_durable)
-    }
-
-    /// Returns whether the guest has forced a new generation, and has been admitted by the end of
-    /// `period`. Its generation then conflicts with that of the members.
-    fn has_forced_generation(&self, period: Period) -> bool {
-        let forces = |call: &CallRecord| {
-            matches!(
-                call.method,
-                Method::Admin(Some(AdminCommand::Create | AdminCommand::Recover))
-            ) && !call.is_refused()
-        };
-        self.setup.guest == Some(Credential::Ticket)
-            && self.admitted.is_some_and(|at| at <= period.until)
-            && self.calls.iter().any(forces)
     }
 
     /// Returns the excuse for a group that was unavailable at some time in `period`.
@@ -97,7 +80,6 @@ impl Journal {
         let mut faults = self.untolerated_faults();
         let may_be_split =
             faults.any(|fault| can_split(fault) && fault.period.from <= period.until);
-        self.excuse_loss(period)
-            .filter(|_| may_be_split || self.has_forced_generation(period))
+        self.excuse_loss(period).filter(|_| may_be_split)
     }
 }

@@ -43,7 +43,7 @@ impl Script {
 
     /// Starts a fault, unless the node already has one.
     pub(super) fn begin_outage(&self, node: usize, action: NodeAction, duration: Option<Duration>) {
-        if self.outages.borrow().contains_key(&node) || self.journal().violation.is_some() {
+        if self.outages.borrow().contains_key(&node) || self.journal().has_failed() {
             return;
         }
         let from = self.journal().stamp();
@@ -146,7 +146,7 @@ impl Script {
         let is_repaired = || self.outages.borrow().is_empty();
         if !self.wait(Duration::from_secs(60), is_repaired).await {
             self.journal()
-                .fail("a node does not shut down or does not start".to_owned());
+                .time_out("a node does not shut down or does not start".to_owned());
         }
     }
 

@@ -234,8 +234,8 @@ pub(super) struct Journal {
     pub(super) map: MapRecords,
     pub(super) leases: LeaseRecords,
     pub(super) coverage: Coverage,
-    /// The first violation, which ends the run.
-    pub(super) violation: Option<String>,
+    /// The violations in the order of their detection. The first one ends the run.
+    pub(super) violations: Vec<String>,
 }
 
 impl Journal {
@@ -257,7 +257,18 @@ impl Journal {
     }
 
     pub(super) fn fail(&mut self, violation: String) {
-        self.violation.get_or_insert(violation);
+        self.violations.push(violation);
+    }
+
+    pub(super) const fn has_failed(&self) -> bool {
+        !self.violations.is_empty()
+    }
+
+    /// Records a missed deadline, unless the script has stopped waiting after another violation.
+    pub(super) fn time_out(&mut self, violation: String) {
+        if !self.has_failed() {
+            self.fail(violation);
+        }
     }
 
     pub(super) fn process(&self, index: ProcessIndex) -> &ProcessRecord {

@@ -232,16 +232,15 @@ impl Scenario for Worlds {
             journal,
         } = engine::run(&world, options);
         let reported = std::env::var(DEFECT_VARIABLE).unwrap_or_default();
-        let defect = outcome.failure.as_ref().and_then(|violation| {
-            OPEN_DEFECTS
-                .iter()
-                .find(|defect| (defect.explains)(&journal, violation))
-        });
-        if let Some(defect) =
-            defect.filter(|defect| !reported.split(',').any(|it| it == defect.world))
-        {
-            outcome.coverage.reach(defect.excuse.name);
-            outcome.failure = None;
+        // A defect must not hide another violation of the same run.
+        for violation in &journal.violations {
+            let mut defects = OPEN_DEFECTS.iter();
+            match defects.find(|defect| (defect.explains)(&journal, violation)) {
+                Some(defect) if !reported.split(',').any(|it| it == defect.world) => {
+                    outcome.coverage.reach(defect.excuse.name);
+                }
+                _ => drop(outcome.failure.get_or_insert_with(|| violation.clone())),
+            }
         }
         Outcome {
             generated: world.describe(),

@@ -128,9 +128,15 @@ impl AppProcess {
                 StepAction::Node(action) => unreachable!("the script performs {action:?}"),
             }
         };
+        let calls_before = self.journal().calls.len();
         match step.cancel_after_ms {
             Some(delay) => drop(timeout(Duration::from_millis(delay), action).await),
             None => action.await,
+        }
+        // A step that never gets as far as its call must not count as tested.
+        let mut journal = self.journal();
+        if journal.calls.len() > calls_before || step.action.is_local() {
+            journal.coverage.reach(step.action.coverage_point());
         }
     }
 
@@ -213,6 +219,12 @@ impl Drop for RunningCall<'_> {
         let until = journal.stamp();
         let record = &mut journal.calls[self.index.0];
         record.period.until = until;
-        tracing::info!(method = ?record.method, result = ?record.result, version = ?record.version, "call ends");
+        let CallRecord {
+            method,
+            result,
+            version,
+            ..
+        } = record;
+        tracing::info!(?method, ?result, ?version, "call ends");
     }
 }

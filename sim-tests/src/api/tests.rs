@@ -89,18 +89,20 @@ fn each_open_defect_fails_in_its_saved_world_and_is_listed_in_the_book() {
             .join(defect.world)
             .with_extension("json");
         let CheckedRun { outcome, journal } = run_saved(&file);
-        let Some(violation) = outcome.failure else {
-            panic!(
-                "{} passes; if '{name}' is fixed, move the world to worlds/fixed, and delete the \
-                 entries in defects.rs and limits.md",
-                defect.world
-            );
-        };
-        let explaining = OPEN_DEFECTS
-            .iter()
-            .filter(|it| (it.explains)(&journal, &violation));
-        let explaining: Vec<&str> = explaining.map(|it| it.world).collect();
-        assert_eq!(explaining, [defect.world], "{violation}");
+        assert_eq!(outcome.failure, None);
+        assert!(
+            journal.has_failed(),
+            "{} passes; if '{name}' is fixed, move the world to worlds/fixed, and delete the \
+             entries in defects.rs and limits.md",
+            defect.world
+        );
+        for violation in &journal.violations {
+            let explaining = OPEN_DEFECTS
+                .iter()
+                .filter(|it| (it.explains)(&journal, violation));
+            let explaining: Vec<&str> = explaining.map(|it| it.world).collect();
+            assert_eq!(explaining, [defect.world], "{violation}");
+        }
         saved.remove(&file);
     }
     assert!(saved.is_empty(), "no open defect names {saved:?}");
@@ -109,7 +111,9 @@ fn each_open_defect_fails_in_its_saved_world_and_is_listed_in_the_book() {
 #[test]
 fn the_worlds_of_fixed_defects_pass() {
     for file in files(&path("worlds/fixed")) {
-        assert_eq!(run_saved(&file).outcome.failure, None, "{}", file.display());
+        let CheckedRun { outcome, journal } = run_saved(&file);
+        let failures = Vec::from_iter(outcome.failure.into_iter().chain(journal.violations));
+        assert!(failures.is_empty(), "{}: {failures:?}", file.display());
     }
 }
 

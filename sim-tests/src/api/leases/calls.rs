@@ -239,6 +239,7 @@ impl AppProcess {
         let was_held = lease.poll();
         let HeldLease { lease, hold, usage } =
             Rc::into_inner(lease).expect("the monitor has a weak reference");
+        let index = hold.index;
         drop(hold);
         if !was_held
             && timeout(Duration::from_secs(60), lease.lost())
@@ -248,9 +249,11 @@ impl AppProcess {
             self.fail("a lease is not held, but `lost` does not return");
         }
         let call = self.begin(Method::Release, Some(usage.index));
-        if call.end(Ok::<_, Error>(lease.release().await))? && !was_held {
+        let is_released = call.end(Ok::<_, Error>(lease.release().await))?;
+        if is_released && !was_held {
             self.fail("the release of a lost lease reports that it was held");
         }
+        self.journal().leases.holds[index].is_lost |= !is_released;
         Ok(())
     }
 
@@ -259,8 +262,16 @@ impl AppProcess {
             let call = self.begin(Method::Write, Some(held.usage.index));
             let value = call.index.0 as u64;
             let is_replaced = call.end(lease.set_value(value).await);
-            if is_replaced.is_ok_and(|is_replaced| !is_replaced) && held.poll() {
-                self.fail("set_value reports the loss of a lease that is held");
+            let handles = self.handles.borrow().clone();
+            let handle = handles.iter().find(|it| it.index() == held.usage.index);
+            match (is_replaced, handle) {
+                (Ok(true), Some(handle)) => {
+                    self.check_value(handle, &held, *lease.key(), value).await
+                }
+                (Ok(false), _) if held.poll() => {
+                    self.fail("set_value reports the loss of a lease that is held")
+                }
+                _ => {}
             }
         }
         self.leases.borrow_mut().push_back(held);

@@ -12,6 +12,9 @@ use crate::api::world::Credential;
 /// The time after which the key of a failed holder passes on, which is 1.25 times the longest TTL.
 const EXPIRY: Duration = Duration::from_millis(12_500);
 
+/// The remark on two holders between whose acquisitions the set had no writer.
+pub(in crate::api) const WITHOUT_WRITER: &str = ", after a time without a writer";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestRecord {
     pub(super) call: CallIndex,
@@ -122,8 +125,18 @@ impl Journal {
                 continue;
             };
             // A deletion ends all leases, which a client learns only a little later.
-            if self.first_deletion(period).is_none() {
-                let violation = format!("{violation}: {}; {}", describe(earlier), describe(hold));
+            let mut deletions = self.effective_calls(Method::Delete, period);
+            if deletions.all(|deletion| self.is_unauthorized(deletion)) {
+                let gap = if self.has_writer(earlier.granted.until(hold.granted)) {
+                    ""
+                } else {
+                    WITHOUT_WRITER
+                };
+                let violation = format!(
+                    "{violation}{gap}: {}; {}",
+                    describe(earlier),
+                    describe(hold)
+                );
                 excuse = Some(permitted.ok_or(violation)?);
             }
         }

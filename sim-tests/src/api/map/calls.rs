@@ -236,13 +236,14 @@ impl AppProcess {
                     (0..KEYS).for_each(|key| access(key, KeyOperation::Put(None)));
                     map.clear().await?.version
                 }
-                (MapCall::RemoveMany, variant) => {
+                (MapCall::RemoveMany, 1) => {
+                    LARGE_KEYS.for_each(|key| access(key, KeyOperation::Put(None)));
+                    map.remove_range(LARGE_KEYS).await?.version
+                }
+                (MapCall::RemoveMany, _) => {
                     PAIR.into_iter()
                         .for_each(|key| access(key, KeyOperation::Put(None)));
-                    match variant {
-                        0 => map.remove_many(PAIR).await?.version,
-                        _ => map.remove_range(PAIR[0]..=PAIR[1]).await?.version,
-                    }
+                    map.remove_many(PAIR).await?.version
                 }
                 (MapCall::Expire, variant) => {
                     access(EXPIRING, if variant == 1 { put_if(None) } else { put });
@@ -303,8 +304,17 @@ impl AppProcess {
             .filter(|call| call.period.until < began && call.method != Method::Read);
         let mut earlier = earlier.filter_map(|call| call.version);
         if earlier.any(|it| it.generation == version.generation && it.index > version.index) {
-            journal.fail(format!("a member is online although it lacks a write that was acknowledged earlier (on n{})", self.node));
+            let violation = "a member is online although it lacks an acknowledged write";
+            journal.fail(format!("{violation} (on n{})", self.node));
         }
+    }
+
+    /// Returns whether the latest strong read has returned a key whose TTL has yet to remove it.
+    pub(in crate::api) fn has_read_expiring_key(&self) -> bool {
+        let last_read = self.last_read.borrow();
+        last_read
+            .as_ref()
+            .is_some_and(|state| state.contents.contains_key(&EXPIRING))
     }
 
     fn read_locally(&self, handle: &AppHandle) {

@@ -212,7 +212,11 @@ impl Journal {
                 self.describe(first)
             ));
         }
-        let may_inherit = previous.is_some() && (has_ended || excuse.is_some());
+        // Only a node that has missed a deletion can pass on the deleted contents.
+        let mut deleted = self.deletions.iter().map(|deletion| deletion.generation);
+        let is_erased = deleted.any(|it| previous.and_then(generation_of) == Some(it))
+            && !self.is_disturbed(period);
+        let may_inherit = previous.is_some() && ((has_ended && !is_erased) || excuse.is_some());
         let initial = if may_inherit {
             KeyValue::Unknown
         } else {
