@@ -197,11 +197,11 @@ impl Script {
             StepAction::Node(action) => {
                 self.journal().coverage.reach(step.action.coverage_point());
                 self.perform_node_action(step.node, action, Argument(step.argument))
-                    .await
+                    .await;
             }
             _ => {
                 completion =
-                    Some(self.send(step.node, async move |process| process.perform(step).await))
+                    Some(self.send(step.node, async move |process| process.perform(step).await));
             }
         }
         // A call can wait without a limit, and a fault must overlap with the next steps.

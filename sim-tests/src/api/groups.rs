@@ -140,12 +140,10 @@ impl AppProcess {
         let handle = self.select(argument, HandleNeed::Writer).await?;
         let member = handle.member().expect("a writer is a member");
         let local = self.network.local().id();
-        let mut journal = self.journal();
-        let now = journal.stamp();
+        let now = self.journal().stamp();
         // Three online writers are three voters.
-        let is_possible = member.status().leader == Some(local)
-            && journal.writer_nodes(now.until(now)).len() >= 3;
-        drop(journal);
+        let has_voters = self.journal().writer_nodes(now.until(now)).len() >= 3;
+        let is_possible = has_voters && member.status().leader == Some(local);
         let method = if is_possible {
             Method::Transfer
         } else {

@@ -178,7 +178,7 @@ impl AppProcess {
             saw(
                 key,
                 previous.lock().expect("the lock is not poisoned").as_ref(),
-            )
+            );
         };
         let write = async {
             Ok::<Version, Error>(match (kind, argument.variant()) {
