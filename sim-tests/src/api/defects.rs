@@ -113,6 +113,14 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
         world: "frozen-member-denies-client",
         explains: false_denial,
     },
+    OpenDefect {
+        excuse: excuse(
+            "Opening an in-memory group while its last member leaves takes about 8 s",
+            5_000,
+        ),
+        world: "open-meets-last-leave",
+        explains: joined_ended_generation,
+    },
 ];
 
 fn contains_any(violation: &str, phrases: &[&str]) -> bool {
@@ -269,6 +277,24 @@ fn distrusted_voter(journal: &Journal, violation: &str) -> bool {
                     .any(|it| it.method == Method::Leave && it.period.overlaps(later)))
     });
     has_lost_second_voter && is_lasting_outage(violation)
+}
+
+/// Checks for a member that was opened while the last writer left, and was slow to come online.
+fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
+    let is_delayed = |new: &HandleRecord| {
+        let from = new.period.from;
+        let nearby = from
+            .minus(journal.propagation())
+            .until(from.plus(journal.propagation()));
+        let ends_nearby = |old: &HandleRecord| {
+            old.online < from && nearby.contains(journal.end_of(old).until(journal.end_of(old)))
+        };
+        let opening = from.until(new.online.min(new.period.until));
+        opening.length() > FAILOVER / 2
+            && !journal.has_writer(nearby)
+            && members(journal).any(ends_nearby)
+    };
+    !journal.setup.is_durable && members(journal).any(is_delayed) && is_outage(violation)
 }
 
 fn false_denial(journal: &Journal, violation: &str) -> bool {
