@@ -40,8 +40,9 @@ const IDLE_KEYS: std::ops::Range<u32> = 1_000..6_000;
 const LAG_WINDOW: Duration = Duration::from_secs(60);
 
 const REMOVE: OperationKind = OperationKind::command("removal of a device");
-/// A read has no timeout while the client is receiving the results of its other reads.
-const GET: OperationKind = OperationKind::waiting("read of a device");
+/// A read has no timeout while it waits behind the results of the client's large reads, so it must
+/// succeed only in the final phase.
+const GET: OperationKind = OperationKind::waiting("read of a device").occasional();
 
 thread_local! {
     /// The number of values in the memory of the servers, by their round. A run has one thread.
@@ -278,7 +279,7 @@ impl ClientWorkload {
         }
         drop(reads);
         // The cancelled reads can still occupy the link.
-        while client.contents().await.is_err() {
+        while client.contents().await.is_err() || client.get(&OWN_KEY).await.is_err() {
             sleep(SECOND).await;
         }
         self.has_read_all.set(true);
