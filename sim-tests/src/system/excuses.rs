@@ -16,77 +16,77 @@ pub(super) const NO_MAJORITY: Excuse = Excuse {
     name: "a node had no majority",
     basis: "assumption 3",
     out_of: Some(OPERATIONS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 80_000,
 };
 
 pub(super) const RECENT_FAULT: Excuse = Excuse {
     name: "a fault had not ended 10 s earlier",
     basis: "assumption 2",
     out_of: Some(OPERATIONS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 20_000,
 };
 
 pub(super) const SLOWNESS: Excuse = Excuse {
     name: "the network or the disks were slow",
     basis: "assumption 2, and the timeout of the operation",
     out_of: Some(OPERATIONS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 2_000,
 };
 
 pub(super) const LOSSY_GATEWAY: Excuse = Excuse {
     name: "a client had a lossy path to a gateway",
     basis: "a client leaves only a gateway that has received no request for 4 s",
     out_of: Some(OPERATIONS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 500,
 };
 
 pub(super) const WRONG_CLOCK: Excuse = Excuse {
     name: "a wall clock was wrong",
     basis: "a timestamp steps back if the leader's clock is more than 10 s behind",
     out_of: Some(TIMESTAMPS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 5_000,
 };
 
 pub(super) const LOST_COPIES: Excuse = Excuse {
     name: "a majority of the copies was lost",
     basis: "assumption 4",
     out_of: None,
-    limit_ppm: 1_000_000,
+    limit_ppm: 420_000,
 };
 
 pub(super) const FEW_COPIES: Excuse = Excuse {
     name: "a new group may have lost its copies",
     basis: "assumption 4",
     out_of: Some(DYNAMIC_GROUPS),
-    limit_ppm: 1_000_000,
+    limit_ppm: 500_000,
 };
 
 pub(super) const NO_BOOTSTRAP_PEER: Excuse = Excuse {
     name: "a bootstrap peer was removed early",
     basis: "assumption 5",
     out_of: None,
-    limit_ppm: 1_000_000,
+    limit_ppm: 30_000,
 };
 
 pub(super) const SICK_LEADER: Excuse = Excuse {
     name: "a sick worker on the leader was avoided",
     basis: "open defect: A sick worker on the leader delays each message by 31 s",
     out_of: None,
-    limit_ppm: 1_000_000,
+    limit_ppm: 50_000,
 };
 
 pub(super) const OUTDATED_PASSIVE_MEMBERS: Excuse = Excuse {
     name: "passive members accepted a write without a ticket",
     basis: "open defect: A passive member learns of new tickets only from a member that admits it",
     out_of: None,
-    limit_ppm: 1_000_000,
+    limit_ppm: 40_000,
 };
 
 pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     name: "the files of a deleted group were not audited",
     basis: "open defect: A deleted group that requires tickets can leave data on a node",
     out_of: None,
-    limit_ppm: 1_000_000,
+    limit_ppm: 40_000,
 };
 
 pub(super) const ALL: &[Excuse] = &[

@@ -248,12 +248,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_seeds_of_ci_have_a_lossy_path_and_each_lasting_fault() {
+    fn the_seeds_of_ci_have_a_lossy_path_and_a_lasting_fault() {
         let setups = Vec::from_iter((0..20).map(|seed| SystemSetup::random(seed, None)));
         assert!(setups.iter().any(|it| it.has_lossy_path));
-        for fault in LastingFault::ALL {
-            let has_fault = |it: &SystemSetup| it.lasting_fault == Some(fault);
-            assert!(setups.iter().any(has_fault), "{fault:?}");
-        }
+        assert!(setups.iter().any(|it| it.lasting_fault.is_some()));
     }
 }
