@@ -19,7 +19,7 @@ pub(super) const MAJORITY_SERVED: &str = "every kind of operation succeeded with
 pub(super) const COVERAGE: &[&str] = &[CRASHED, PARTITIONED, FROZEN, MAJORITY_SERVED];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LastingFault {
+pub(super) enum MinorityFault {
     /// The victims keep their DNS records, as crashed containers do.
     Crash,
     /// The victims continue to run their workloads, and reach only each other.
@@ -27,13 +27,13 @@ pub(super) enum LastingFault {
     Freeze,
 }
 
-impl LastingFault {
+impl MinorityFault {
     pub(super) const ALL: [Self; 3] = [Self::Crash, Self::Partition, Self::Freeze];
 }
 
 pub(super) struct LastingFaultWorkload {
     pub(super) run: SystemRun,
-    pub(super) fault: LastingFault,
+    pub(super) fault: MinorityFault,
 }
 
 impl LastingFaultWorkload {
@@ -54,15 +54,15 @@ impl LastingFaultWorkload {
             run.dynamic.abandon(host_index(victim));
         }
         match self.fault {
-            LastingFault::Crash => {
+            MinorityFault::Crash => {
                 servers.kill(victims);
                 reached(CRASHED);
             }
-            LastingFault::Partition => {
+            MinorityFault::Partition => {
                 control.partition(victims, run.replicas(control));
                 reached(PARTITIONED);
             }
-            LastingFault::Freeze => {
+            MinorityFault::Freeze => {
                 control.pause(victims);
                 reached(FROZEN);
             }

@@ -14,9 +14,9 @@ use super::{READER, SECOND};
 /// The loss rates of a lossy path. All of them exceed the loss of any fault plan.
 pub(super) const LOSSES_PPM: [u32; 4] = [200_000, 400_000, 600_000, 900_000];
 
-/// One direction of a path.
+/// One direction of a lossy path.
 #[derive(Clone, Debug)]
-pub(super) struct DirectedPath {
+pub(super) struct LossyPath {
     from: String,
     to: String,
 }
@@ -29,7 +29,7 @@ impl SystemRun {
     }
 
     fn set_lossy_paths(&self, control: &Control, links: LinkFaults) {
-        for DirectedPath { from, to } in &*self.lossy_paths.borrow() {
+        for LossyPath { from, to } in &*self.lossy_paths.borrow() {
             control.path(from.as_str(), to.as_str(), links);
         }
     }
@@ -48,11 +48,11 @@ impl PathFaults {
         let mut hosts = run.replicas(control);
         let from = hosts.remove(below(rng, hosts.len() as u64) as usize);
         let to = pick(rng, &hosts);
-        let reverse = DirectedPath {
+        let reverse = LossyPath {
             from: to.clone(),
             to: from.clone(),
         };
-        let mut paths = vec![DirectedPath { from, to }, reverse];
+        let mut paths = vec![LossyPath { from, to }, reverse];
         if run.setup.features.contains(&Feature::Clients) && paths.iter().any(|it| it.to == READER)
         {
             // The workload for demanding clients sets the paths to the reader.

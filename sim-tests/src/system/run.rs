@@ -21,7 +21,7 @@ use super::contract::{Contract, Epoch, Probed};
 use super::dynamic::DynamicGroups;
 use super::excuses::{NO_MAJORITY, count_operation};
 use super::operations::OperatorCommand;
-use super::paths::DirectedPath;
+use super::paths::LossyPath;
 use super::setup::SystemSetup;
 use super::{HOSTS_MAX, SECOND, SERVERS};
 
@@ -43,7 +43,7 @@ pub(super) struct SharedRun {
     pub(super) dynamic: DynamicGroups,
     pub(super) attempts: AttemptLedger,
     /// The paths that are or were lossy.
-    pub(super) lossy_paths: RefCell<Vec<DirectedPath>>,
+    pub(super) lossy_paths: RefCell<Vec<LossyPath>>,
     /// Whether the run has a lasting fault that has not taken its full effect yet.
     pub(super) awaits_lasting_fault: Cell<bool>,
     /// The source of the time, which is available before the first process starts.

@@ -11,7 +11,7 @@ use smalti_sim::rng::{Streams, below, between, chance};
 
 use super::SECOND;
 use super::access::Access;
-use super::lasting::LastingFault;
+use super::lasting::MinorityFault;
 use super::workloads::Feature;
 use super::workloads::workers::BacklogSetup;
 
@@ -57,7 +57,7 @@ pub(super) struct SystemSetup {
     pub(super) faults: FaultPlan,
     /// Whether one path loses many packets for a part of the fault phase.
     pub(super) has_lossy_path: bool,
-    pub(super) lasting_fault: Option<LastingFault>,
+    pub(super) lasting_fault: Option<MinorityFault>,
     /// The goodput of the links in bytes per second, if a group carries bulk traffic.
     goodput: Option<u64>,
 }
@@ -81,7 +81,7 @@ impl SystemSetup {
         let has_lossy_path = chance(further, 300_000);
         let may_lose_minority = !is_expensive || has_client_load;
         let lasting_fault = (chance(further, 400_000) && may_lose_minority)
-            .then(|| pick(further, &LastingFault::ALL));
+            .then(|| pick(further, &MinorityFault::ALL));
         // Bulk traffic saturates the links, which delays subscriptions like a fault.
         let is_faultless = !is_expensive && lasting_fault.is_none();
         if has(Feature::Outage) || (has(Feature::Streams) && is_faultless) {
