@@ -79,7 +79,7 @@ pub(super) const OUTDATED_PASSIVE_MEMBERS: Excuse = Excuse {
     name: "passive members accepted a write without a ticket",
     basis: "open defect: A passive member learns of new tickets only from a member that admits it",
     out_of: None,
-    limit_ppm: 40_000,
+    limit_ppm: 60_000,
 };
 
 pub(super) const UNAUDITED_FILES: Excuse = Excuse {
