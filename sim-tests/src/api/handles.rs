@@ -1,6 +1,6 @@
 //! Opens the handles of a process.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(super) struct AppHandle {
     pub(super) usage: Rc<HandleUsage>,
     /// The latest version that this handle has returned.
     pub(super) last_version: Cell<Option<Version>>,
-    online_task: Option<AbortHandle>,
+    online_task: OnceCell<AbortHandle>,
 }
 
 impl AppHandle {
@@ -73,7 +73,9 @@ impl AppHandle {
 
 impl Drop for AppHandle {
     fn drop(&mut self) {
-        self.online_task.iter().for_each(AbortHandle::abort);
+        if let Some(task) = self.online_task.get() {
+            task.abort();
+        }
     }
 }
 
@@ -91,7 +93,7 @@ impl HandleUsage {
         *stamp = now.min(*stamp);
     }
 
-    pub(super) fn record_online(&self) {
+    fn record_online(&self) {
         self.record(|handle| &mut handle.online);
     }
 }
@@ -252,33 +254,37 @@ impl AppProcess {
         let call = self.begin(request.method, Some(usage.index));
         let typed = call.end(self.open_typed(request).await)?;
         usage.record(|handle| &mut handle.opened);
-        let mut handle = AppHandle {
+        let handle = Rc::new(AppHandle {
             typed,
-            usage: usage.clone(),
+            usage,
             last_version: Cell::new(None),
-            online_task: None,
-        };
+            online_task: OnceCell::new(),
+        });
         match handle.member().filter(|_| request.method == Method::Open) {
             Some(member) => {
+                // Another handle may have brought the member online before the latest writes.
+                let is_new = !member.status().is_online;
                 let online = member.when().online();
-                let usage = Rc::downgrade(&usage);
+                let weak = Rc::downgrade(&handle);
                 let task = spawn_local(async move {
-                    if let (Ok(()), Some(usage)) = (online.await, usage.upgrade()) {
-                        usage.record_online();
+                    if let (Ok(()), Some(handle)) = (online.await, weak.upgrade()) {
+                        handle.usage.record_online();
+                        if is_new {
+                            handle.check_caught_up(&mut handle.usage.run.journal.borrow_mut());
+                        }
                     }
                 });
-                handle.online_task = Some(task.abort_handle());
+                handle.online_task.get_or_init(|| task.abort_handle());
             }
-            None => usage.record_online(),
+            None => {
+                handle.usage.record_online();
+                handle.check_caught_up(&mut self.journal());
+            }
         }
         if let Some(member) = handle.member().filter(|_| !self.is_guest) {
             self.journal().group = Some(member.group_id());
         }
-        let handle = Rc::new(handle);
         self.check_neighbours(&handle);
-        if request.method == Method::OpenOnline {
-            self.check_caught_up(&handle);
-        }
         self.handles.borrow_mut().push_front(handle.clone());
         Ok(handle)
     }

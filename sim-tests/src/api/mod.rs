@@ -104,6 +104,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ResumedWatchSkipsChange
         | Mutant::WatchEndsBeforeTarget
         | Mutant::WriteAssumedDurable
+        | Mutant::OnlineBeforeCaughtUp
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
         | Mutant::UsedMemberRestarted

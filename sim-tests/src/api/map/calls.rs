@@ -15,7 +15,7 @@ use smalti_sim::timeout;
 use super::model::{KEYS, KeyOperation, MapContents, MapState, PAIR};
 use crate::api::actions::{Argument, MapCall};
 use crate::api::handles::{AppHandle, HandleNeed, TypedHandle};
-use crate::api::journal::Method;
+use crate::api::journal::{CallRecord, Journal, Method};
 use crate::api::process::AppProcess;
 
 /// The only key that has a TTL, so that an expiry explains no loss of another key.
@@ -64,6 +64,28 @@ fn apply(contents: &mut MapContents, changes: Vec<MapChange<u8, MapValue>>) {
 }
 
 impl AppHandle {
+    /// Checks that a member that is online has the writes that were acknowledged before its open.
+    pub(in crate::api) fn check_caught_up(&self, journal: &mut Journal) {
+        let Some(version) = self.replica().and_then(MapReader::version) else {
+            return;
+        };
+        let record = journal.handle(self.index());
+        let is_earlier = |call: &&CallRecord| {
+            call.period.until < record.period.from && call.method != Method::Read
+        };
+        let mut earlier = journal
+            .calls
+            .iter()
+            .filter(is_earlier)
+            .filter_map(|call| call.version);
+        if earlier.any(|it| it.generation == version.generation && it.index > version.index) {
+            let node = journal.process(record.process).node;
+            journal.fail(format!(
+                "a member is online although it lacks an acknowledged write (on n{node})"
+            ));
+        }
+    }
+
     fn replica(&self) -> Option<&MapReader<u8, MapValue>> {
         match &self.typed {
             TypedHandle::MapWriter(map) => Some(map),
@@ -289,24 +311,6 @@ impl AppProcess {
         handle
             .last_version
             .set(handle.last_version.get().filter(is_later).or(Some(version)));
-    }
-
-    /// Checks that a member that has just been opened online has all earlier acknowledged writes.
-    pub(in crate::api) fn check_caught_up(&self, handle: &AppHandle) {
-        let Some(version) = handle.replica().and_then(MapReader::version) else {
-            return;
-        };
-        let mut journal = self.journal();
-        let began = journal.handle(handle.index()).period.from;
-        let earlier = journal
-            .calls
-            .iter()
-            .filter(|call| call.period.until < began && call.method != Method::Read);
-        let mut earlier = earlier.filter_map(|call| call.version);
-        if earlier.any(|it| it.generation == version.generation && it.index > version.index) {
-            let violation = "a member is online although it lacks an acknowledged write";
-            journal.fail(format!("{violation} (on n{})", self.node));
-        }
     }
 
     /// Returns whether the latest strong read has returned a key whose TTL has yet to remove it.
