@@ -266,10 +266,10 @@ impl AppProcess {
             let handle = handles.iter().find(|it| it.index() == held.usage.index);
             match (is_replaced, handle) {
                 (Ok(true), Some(handle)) => {
-                    self.check_value(handle, &held, *lease.key(), value).await
+                    self.check_value(handle, &held, *lease.key(), value).await;
                 }
                 (Ok(false), _) if held.poll() => {
-                    self.fail("set_value reports the loss of a lease that is held")
+                    self.fail("set_value reports the loss of a lease that is held");
                 }
                 _ => {}
             }
