@@ -148,7 +148,10 @@ impl ClientWorkload {
             wait_for_phase(Phase::Faults).await;
             while phase() < Phase::Check {
                 sleep(SECOND / 4).await;
-                if self.run.elapsed() >= self.round_at.get() && self.may_write_bulk() {
+                // A partitioned server would take each round again after its own has failed.
+                let is_abandoned = self.run.contract().is_abandoned(host_index(replica.name()));
+                let is_due = self.run.elapsed() >= self.round_at.get();
+                if is_due && !is_abandoned && self.may_write_bulk() {
                     // The next round follows this one, unless its server fails.
                     let started_at = self.run.elapsed();
                     self.round_at.set(started_at + 10 * SECOND + self.backlog());
