@@ -89,6 +89,13 @@ pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     limit_ppm: 40_000,
 };
 
+pub(super) const STALE_DNS: Excuse = Excuse {
+    name: "new servers had a stale DNS answer",
+    basis: "open defect: A node without groups is ready before it has found a peer",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 200,
+};
+
 pub(super) const ALL: &[Excuse] = &[
     NO_MAJORITY,
     RECENT_FAULT,
@@ -101,6 +108,7 @@ pub(super) const ALL: &[Excuse] = &[
     SICK_LEADER,
     OUTDATED_PASSIVE_MEMBERS,
     UNAUDITED_FILES,
+    STALE_DNS,
 ];
 
 /// Counts an operation, and the excuse that its outcome has needed.
@@ -124,7 +132,10 @@ mod tests {
         let lines = section.lines().take_while(|line| !line.starts_with('#'));
         let listed = lines.filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
         let listed = Vec::from_iter(listed.map(|(name, _)| name.to_lowercase()));
-        assert_eq!(listed, Vec::from_iter(ALL.iter().map(|it| it.name)));
+        assert_eq!(
+            listed,
+            Vec::from_iter(ALL.iter().map(|it| it.name.to_lowercase()))
+        );
     }
 
     #[test]

@@ -116,11 +116,10 @@ impl Drop for ProcessGuard {
 impl SystemRun {
     pub(super) fn new(setup: SystemSetup) -> Self {
         Self(Rc::new(SharedRun {
-            contract: RefCell::new(Contract::new(
-                setup.is_durable(),
-                setup.has_zones,
-                setup.disk_slowdown,
-            )),
+            contract: RefCell::new(
+                Contract::new(setup.is_durable(), setup.has_zones, setup.disk_slowdown)
+                    .with_shared_dns_cache(setup.shares_dns_cache),
+            ),
             dynamic: DynamicGroups::default(),
             attempts: AttemptLedger::default(),
             lossy_paths: RefCell::default(),
@@ -250,14 +249,19 @@ impl SystemRun {
         }
     }
 
-    /// Records once a second which groups can serve on `replica`, as a monitoring system would.
+    /// Records once a second which groups can serve on `replica`, and whether it has a peer, as a
+    /// monitoring system would.
     pub(super) async fn scrape_metrics(&self, network: &Network, replica: &Replica) -> Infallible {
         loop {
             sleep(SECOND).await;
             if let Some(host) = server_index(replica.name())
                 && !self.contract().is_abandoned(host)
             {
-                self.dynamic.report(host, &network.metrics().read().groups);
+                let metrics = network.metrics().read();
+                self.dynamic.report(host, &metrics.groups);
+                if metrics.peers > 0 {
+                    self.contract().record_peer(host);
+                }
             }
         }
     }

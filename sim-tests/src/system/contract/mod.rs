@@ -19,6 +19,8 @@
 //! - Bulk traffic extends only the deadlines of its group, by the time that its transfer takes.
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
+//! - Calls and streams also pause if all servers were replaced within the TTL of a shared DNS
+//!   cache, until two of them have found a peer.
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
 //!   affects any server during that shutdown. An in-memory server also has if it begins to shut
 //!   down while another server lacks its copy.
@@ -49,6 +51,8 @@ const SETTLING: Duration = Duration::from_secs(10);
 /// for which a fault can affect operations after its end. It equals the default TTL of a lease and
 /// the idle timeout of a connection.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// The time for which a deployment caches a DNS answer.
+const DNS_TTL: Duration = Duration::from_secs(30);
 
 const FAILURE_TOLERATED: &str = "writes had to succeed although a server had failed";
 const ZONE_TOLERATED: &str = "only the zones made the failures tolerable";
@@ -78,6 +82,10 @@ struct Server {
     has_joined: bool,
     is_ready: bool,
     is_running: bool,
+    /// The start of the process, unless that process belongs to the initial deployment.
+    replaced_at: Option<Duration>,
+    /// Whether the process has ever reported a peer.
+    has_found_peer: bool,
     /// Whether the process has begun to shut down.
     is_stopping: bool,
     is_paused: bool,
@@ -121,6 +129,7 @@ impl Server {
 pub(super) struct Contract {
     is_durable: bool,
     has_zones: bool,
+    shares_dns_cache: bool,
     /// The slowdown of a healthy disk.
     disk_slowdown: u32,
     now: Duration,
@@ -181,6 +190,8 @@ pub(super) struct Contract {
     exchanges: BTreeSet<&'static str>,
     /// The latest time at which fewer than two servers could exchange traffic.
     lacked_partner_at: Duration,
+    /// The latest time at which a stale DNS answer may have kept the servers from meeting.
+    stranded_at: Duration,
     progress_counted_at: Duration,
 }
 
@@ -192,6 +203,11 @@ impl Contract {
             disk_slowdown,
             ..Self::default()
         }
+    }
+
+    pub(super) const fn with_shared_dns_cache(mut self, is_shared: bool) -> Self {
+        self.shares_dns_cache = is_shared;
+        self
     }
 
     /// Returns the current epoch, or `None` while acknowledged writes may be lost. A write is
@@ -394,10 +410,20 @@ impl Contract {
     }
 
     pub(super) fn record_start(&mut self, host: NodeIndex) {
-        if self.servers.values().any(|server| server.has_joined) {
+        let is_replacement = self.servers.values().any(|server| server.has_joined);
+        if is_replacement {
             self.restarted_at = Some(self.now);
         }
-        self.servers.entry(host).or_default().is_running = true;
+        let server = self.servers.entry(host).or_default();
+        server.is_running = true;
+        server.replaced_at = is_replacement.then_some(self.now);
+        server.has_found_peer = false;
+    }
+
+    pub(super) fn record_peer(&mut self, host: NodeIndex) {
+        if let Some(server) = self.servers.get_mut(&host) {
+            server.has_found_peer = true;
+        }
     }
 
     pub(super) fn record_shutdown(&mut self, host: NodeIndex) {
@@ -490,7 +516,19 @@ impl Contract {
         if self.servers.values().filter(is_working).count() < 2 {
             self.lacked_partner_at = now;
         }
+        if self.may_be_stranded() {
+            self.stranded_at = now;
+        }
         self.check_progress()
+    }
+
+    /// Returns whether the servers have not met, and the cached DNS answer may list none of them.
+    fn may_be_stranded(&self) -> bool {
+        let running = || self.servers.values().filter(|it| it.is_running);
+        let is_new = |it: &Server| it.replaced_at.is_some_and(|at| self.now < at + DNS_TTL);
+        self.shares_dns_cache
+            && running().all(is_new)
+            && running().filter(|it| it.has_found_peer).count() < 2
     }
 
     fn record_ongoing_faults(&mut self) {
@@ -944,6 +982,27 @@ mod tests {
             servers.contract.record_shutdown(NodeIndex(2));
             servers.probes[2].is_ready = false;
             assert_eq!(servers.wait(11).is_ok(), is_excused, "{count} servers");
+        }
+    }
+
+    #[test]
+    fn a_shared_dns_cache_excuses_only_new_servers_that_have_found_no_peer() {
+        // Whether the cache is shared, the replaced servers, those that find a peer, and the
+        // seconds after which an exchange is overdue.
+        let cases = [
+            (true, 3, 0, 39),
+            (true, 3, 2, 10),
+            (true, 2, 0, 10),
+            (false, 3, 0, 10),
+        ];
+        for case @ (is_shared, replaced, found, limit) in cases {
+            let mut servers = Servers::new(3, true);
+            servers.contract.shares_dns_cache = is_shared;
+            (0..replaced).for_each(|host| servers.start(host));
+            (0..found).for_each(|host| servers.contract.record_peer(NodeIndex(host)));
+            servers.contract.require_exchange("call");
+            assert!(servers.wait(limit).is_ok(), "{case:?}");
+            assert!(servers.wait(1).is_err(), "{case:?}");
         }
     }
 

@@ -7,7 +7,9 @@ use smalti_sim::NodeIndex;
 use super::{Contract, OUTAGE_MAX};
 use crate::Excuse;
 use crate::system::SECOND;
-use crate::system::excuses::{LOSSY_GATEWAY, NO_MAJORITY, RECENT_FAULT, SLOWNESS, count_operation};
+use crate::system::excuses::{
+    LOSSY_GATEWAY, NO_MAJORITY, RECENT_FAULT, SLOWNESS, STALE_DNS, count_operation,
+};
 
 /// The longest outage with a lossy or slow network or with slow disks, which can make elections
 /// fail repeatedly. It equals the default command timeout.
@@ -190,15 +192,25 @@ impl Contract {
         }
         for (group, latest) in &self.progress {
             let mut excused_at = self.excused_at;
-            if self.exchanges.contains(group) {
+            let is_exchange = self.exchanges.contains(group);
+            if is_exchange {
                 excused_at = excused_at.max(self.lacked_partner_at);
             }
-            let lateness = self.lateness(&Standstill {
-                began: *latest,
-                ended: self.now,
-                excused_at,
-                extension: self.backlogs.get(group).copied().unwrap_or_default(),
-            });
+            let lateness_after = |excused_at| {
+                self.lateness(&Standstill {
+                    began: *latest,
+                    ended: self.now,
+                    excused_at,
+                    extension: self.backlogs.get(group).copied().unwrap_or_default(),
+                })
+            };
+            let mut lateness = lateness_after(excused_at);
+            if is_exchange
+                && lateness == Lateness::Overdue
+                && lateness_after(self.stranded_at) != Lateness::Overdue
+            {
+                lateness = Lateness::Excused(STALE_DNS);
+            }
             if is_counted {
                 lateness.count();
             }
