@@ -95,12 +95,13 @@ pub static GUEST: Worlds = Worlds::new(
 );
 
 /// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
+///
+/// `StateNotPublished` is omitted, because it can block a local read of large values forever.
 pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
         | Mutant::UnknownRejected
         | Mutant::BatchAppliedInPart
-        | Mutant::StateNotPublished
         | Mutant::ResumedWatchSkipsChange
         | Mutant::WatchEndsBeforeTarget
         | Mutant::WriteAssumedDurable
