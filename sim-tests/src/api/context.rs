@@ -229,7 +229,7 @@ impl Journal {
         }
     }
 
-    /// Returns whether `fault` can hide all members from a node that opens the group without a copy.
+    /// Returns whether `fault` can hide all members from an opening node that has no copy.
     /// If the node has no bootstrap list, it then creates the group again.
     fn may_create_again(&self, handle: &HandleRecord, fault: &FaultRecord) -> bool {
         let node = self.process(handle.process).node;

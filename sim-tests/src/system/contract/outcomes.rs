@@ -15,7 +15,7 @@ use crate::system::excuses::{
 /// fail repeatedly. It equals the default command timeout.
 const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
-/// What an outcome depends on, which determines the faults that can explain it.
+/// The dependencies of an outcome, which determine the faults that can explain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::system) enum Dependency {
     /// A session, which must survive bulk traffic and the graceful restarts of other servers.
