@@ -115,7 +115,7 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "Opening an in-memory group while its last member leaves takes about 8 s",
+            "Opening an in-memory group while its last member leaves takes 8 s or more",
             5_000,
         ),
         world: "open-meets-last-leave",
