@@ -38,7 +38,7 @@ pub(in crate::system) enum SickNode {
     None,
     /// The node that joins the consumer group first.
     First,
-    /// The same node, unless it leads the log.
+    /// The node that joins the consumer group first, unless it leads the log.
     FirstUnlessLeader,
 }
 
