@@ -13,6 +13,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::task::Waker;
 
 use smalti_base::id::Digest;
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_collections::{
     AnyChange, CollectionMachine, FrozenContents, History, KeyRange, Published, WatchId, WatchTable,
@@ -136,7 +137,8 @@ impl SharedSnapshot {
         state.unverified_keys = machine.unverified_keys();
         // Drop the old view after releasing the lock, because it may be the last owner of much
         // data.
-        let previous = (state.view.take(), state.history.take());
+        let outdated_view = state.view.take_if(|_| !mutant!(StateNotPublished));
+        let previous = (outdated_view, state.history.take());
         let woken = state.watches.dispatch(Published {
             history: machine.history(),
             version,

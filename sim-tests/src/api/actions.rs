@@ -36,7 +36,7 @@ actions! {
 actions! {
     /// A call that opens or ends a handle or a member.
     GroupCall {
-        Writer, OnlineWriter, Reader, Client, JoinOnly, OtherSettings, WrongKeyType,
+        Writer, TwoWriters, OnlineWriter, Reader, Client, JoinOnly, OtherSettings, WrongKeyType,
         WrongValueType, Host, DropHandle, DropAll, Leave, LeaveAll, Delete, Recreate, Transfer,
         Inspect, OpenUnrelated,
     }
@@ -191,6 +191,7 @@ fn describe_node_action(action: NodeAction, argument: Argument) -> String {
 fn describe_group_call(call: GroupCall, argument: Argument, handle: &str) -> String {
     match call {
         GroupCall::Writer => "builder.writer()".to_owned(),
+        GroupCall::TwoWriters => "try_join(builder.writer(), builder.writer())".to_owned(),
         GroupCall::OnlineWriter => "builder.online_writer()".to_owned(),
         GroupCall::Reader if argument.variant() == 0 => "builder.online_reader()".to_owned(),
         GroupCall::Reader => "builder.reader()".to_owned(),

@@ -378,6 +378,7 @@ impl AppProcess {
             }
             sleep(Duration::from_secs(1)).await;
         }
+        self.rewind();
         self.call_map_with(handle, MapCall::Watch, argument).await
     }
 }

@@ -10,7 +10,7 @@ use super::journal::{
     CallRecord, CallResult, Declaration, FaultRecord, HandleRecord, HandleRole, Journal, Method,
     Stamp,
 };
-use super::leases::model::WITHOUT_WRITER;
+use super::leases::model::{PENDING_TOKEN, WITHOUT_WRITER};
 use super::world::{Credential, Protection};
 use crate::Excuse;
 
@@ -48,6 +48,14 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
         ),
         world: "two-holders",
         explains: two_holders,
+    },
+    OpenDefect {
+        excuse: excuse(
+            "A pending request for an in-memory lease can receive a lower fencing token",
+            10_000,
+        ),
+        world: "pending-request-token",
+        explains: outdated_token,
     },
     OpenDefect {
         excuse: excuse(
@@ -187,8 +195,15 @@ fn missed_deletions(journal: &Journal, violation: &str) -> bool {
 
 fn two_holders(journal: &Journal, violation: &str) -> bool {
     !journal.setup.is_durable
+        && violation.starts_with("one key has two holders")
         && violation.contains(WITHOUT_WRITER)
         && violation.contains("of a Client")
+}
+
+fn outdated_token(journal: &Journal, violation: &str) -> bool {
+    !journal.setup.is_durable
+        && violation.starts_with(PENDING_TOKEN)
+        && violation.contains(WITHOUT_WRITER)
 }
 
 /// Checks for a command that the guest's own member has executed before the guest had a ticket.
@@ -201,7 +216,9 @@ fn ignored_command(journal: &Journal, violation: &str) -> bool {
     journal.setup.guest == Some(Credential::Ticket)
         && journal.admitted.is_some()
         && journal.calls.iter().any(has_effect)
-        && (concerns_generations(violation) || is_outage(violation))
+        && (concerns_generations(violation)
+            || is_outage(violation)
+            || violation.starts_with("a member has a value that the guest has written"))
 }
 
 fn full_host(journal: &Journal, violation: &str) -> bool {
@@ -287,14 +304,14 @@ fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
             .minus(journal.propagation())
             .until(from.plus(journal.propagation()));
         let ends_nearby = |old: &HandleRecord| {
-            old.online < from && nearby.contains(journal.end_of(old).until(journal.end_of(old)))
+            old.opened < from && nearby.contains(journal.end_of(old).until(journal.end_of(old)))
         };
         let opening = from.until(new.online.min(new.period.until));
         opening.length() > FAILOVER / 2
             && !journal.has_writer(nearby)
             && members(journal).any(ends_nearby)
     };
-    !journal.setup.is_durable && members(journal).any(is_delayed) && is_outage(violation)
+    !journal.setup.is_durable && members(journal).any(is_delayed) && is_lasting_outage(violation)
 }
 
 fn false_denial(journal: &Journal, violation: &str) -> bool {

@@ -130,9 +130,9 @@ pub(super) fn actions_of(subject: Subject) -> Vec<StepAction> {
     all
 }
 
-/// Selects the actions of one seed. An action occurs more often if it is listed several times.
-fn enabled_actions(setup: &WorldSetup, dice: &mut Dice) -> Vec<StepAction> {
-    let mut enabled = match setup.subject {
+/// Returns the actions that every seed enables. The first one changes a key.
+fn usual_actions(subject: Subject) -> [StepAction; 3] {
+    match subject {
         Subject::Map => [MapCall::Insert, MapCall::Insert, MapCall::Read].map(StepAction::Map),
         _ => [
             LeaseCall::Acquire,
@@ -141,7 +141,11 @@ fn enabled_actions(setup: &WorldSetup, dice: &mut Dice) -> Vec<StepAction> {
         ]
         .map(StepAction::Lease),
     }
-    .to_vec();
+}
+
+/// Selects the actions of one seed. An action occurs more often if it is listed several times.
+fn enabled_actions(setup: &WorldSetup, dice: &mut Dice) -> Vec<StepAction> {
+    let mut enabled = usual_actions(setup.subject).to_vec();
     // A race of particular actions is likely only if a seed has few others.
     if dice.percent(40) {
         let mut all = actions_of(setup.subject);
@@ -194,12 +198,24 @@ fn guest_actions(dice: &mut Dice) -> Vec<StepAction> {
     all.filter(|_| dice.percent(60)).collect()
 }
 
+/// Selects a step that disturbs a request in flight. Node 0 is the most likely leader.
+fn interruption(setup: &WorldSetup, dice: &mut Dice) -> WorldStep {
+    let any_node = dice.below(setup.nodes.len());
+    let fault = StepAction::Node(dice.pick(&FAULTS));
+    let handover = StepAction::Group(dice.pick(&[GroupCall::Transfer, GroupCall::Leave]));
+    WorldStep {
+        argument: dice.below(ARGUMENTS.into()) as u8,
+        ..WorldStep::new(dice.pick(&[0, any_node]), dice.pick(&[fault, handover]))
+    }
+}
+
 fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
     let enabled = enabled_actions(setup, dice);
     let of_guest = guest_actions(dice);
     let cancelled_percent = dice.pick(&[0, 0, 30]);
     let hurried_percent = dice.pick(&[0, 30, 70]);
     let short_lived_percent = dice.pick(&[0, 0, 40]);
+    let interrupted_percent = dice.pick(&[0, 0, 25]);
     let mut steps = Vec::new();
     // Random steps rarely give a group three voters, and a client needs a member.
     let is_client = |node: &usize| setup.nodes[*node] == NodeSettings::PrefersClient;
@@ -219,14 +235,27 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         let is_cancelled =
             !matches!(action, StepAction::Node(_)) && dice.percent(cancelled_percent);
         let is_hurried = dice.percent(hurried_percent);
-        steps.push(WorldStep {
+        let mut step = WorldStep {
             node,
             action,
             argument: dice.below(ARGUMENTS.into()) as u8,
             cancel_after_ms: is_cancelled.then(|| dice.pick(&[0, 1, 15, 40, 100, 300])),
             next_after_ms: is_hurried.then(|| dice.pick(&[0, 0, 0, 10, 30, 100, 700])),
-        });
-        if !is_hurried && dice.percent(short_lived_percent) {
+        };
+        let is_request = matches!(action, StepAction::Map(_) | StepAction::Lease(_));
+        if is_request && dice.percent(interrupted_percent) {
+            step.next_after_ms = Some(dice.pick(&[0, 10, 20, 30, 100]));
+            steps.extend([step, interruption(setup, dice)]);
+            continue;
+        }
+        steps.push(step);
+        if is_request && is_cancelled && dice.percent(50) {
+            // An application often continues with the same key after a timeout.
+            steps.push(WorldStep {
+                argument: step.argument,
+                ..WorldStep::new(node, usual_actions(setup.subject)[0])
+            });
+        } else if !is_hurried && dice.percent(short_lived_percent) {
             steps.push(WorldStep {
                 argument: dice.below(ARGUMENTS.into()) as u8,
                 ..WorldStep::new(node, StepAction::Group(GroupCall::DropAll))

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use futures_util::future::try_join;
 use smalti::collections::{CollectionConfig, Map, Stopped};
 use smalti::{Error, GroupKey};
 
@@ -22,6 +23,10 @@ impl AppProcess {
         let network = &self.network;
         let request = match call {
             GroupCall::Writer => writer,
+            GroupCall::TwoWriters => {
+                let both = try_join(self.open(writer), self.open(writer));
+                return both.await.map(drop);
+            }
             GroupCall::OnlineWriter => writer.online(),
             GroupCall::Reader if argument.variant() == 0 => reader.online(),
             GroupCall::Reader => reader,

@@ -95,12 +95,15 @@ pub static GUEST: Worlds = Worlds::new(
 );
 
 /// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
-///
-/// `StateNotPublished` is omitted, because it can block a local read of large values forever.
 pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
     match mutant {
         Mutant::ReadBeforeApplied
+        | Mutant::AppliedTwice
         | Mutant::UnknownRejected
+        | Mutant::TimedOutUndecided
+        | Mutant::StateNotPublished
+        | Mutant::CancelledUpdateSubmitted
+        | Mutant::CancelledStartRetained
         | Mutant::BatchAppliedInPart
         | Mutant::ResumedWatchSkipsChange
         | Mutant::WatchEndsBeforeTarget
@@ -112,9 +115,10 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping => Some("api-collections"),
-        Mutant::SessionOutlivesTtl | Mutant::FencingTokenReused | Mutant::WaiterOvertakes => {
-            Some("api-leases")
-        }
+        Mutant::SessionOutlivesTtl
+        | Mutant::ReleasedWhileHeld
+        | Mutant::FencingTokenReused
+        | Mutant::WaiterOvertakes => Some("api-leases"),
         Mutant::TicketNotRequired | Mutant::TombstoneEndsRegistration => Some("api-guest"),
         _ => None,
     }

@@ -140,10 +140,14 @@ impl AppProcess {
         }
     }
 
-    /// Drops all leases, and cancels all errands except for the one that calls this method.
+    /// Drops all leases. Unless the node is shutting down, also cancels all other errands.
     pub(super) fn drop_futures_and_leases(&self) {
         for lease in self.leases.take() {
             lease.poll();
+        }
+        // The end of the errand that shuts the node down would make the script kill the process.
+        if self.journal().process(self.index).stopped < Stamp::NEVER {
+            return;
         }
         let current = tokio::task::id();
         let steps = self.steps.take();

@@ -312,6 +312,7 @@ impl Attempt<'_> {
     ) {
         let run = self.actor.run;
         let PendingAttempt { kind, began, .. } = self.pending;
+        tracing::debug!(operation = kind.name, took = ?run.elapsed() - began, "operation ends");
         self.pending.check_duration(run);
         let dependency = match kind.limit {
             TimeLimit::Call(_) => Dependency::Connection,

@@ -529,10 +529,7 @@ impl GroupWorker {
         }
         self.count_undecodable_values();
         if let Some(state) = self.state() {
-            let has_applied = self.version() != before;
-            if !(has_applied && mutant!(StateNotPublished)) {
-                state.publish(self.version());
-            }
+            state.publish(self.version());
             for query in std::mem::take(&mut self.weak_reads) {
                 self.read(query, self.version());
             }
@@ -627,7 +624,7 @@ impl GroupWorker {
                 break;
             }
             // A caller that receives an outcome must find its effect in the published state.
-            if !mutant!(self.config(), OutcomeBeforeEffect) && !mutant!(StateNotPublished) {
+            if !mutant!(self.config(), OutcomeBeforeEffect) {
                 state.publish(self.version());
             }
             self.handle_output(output);

@@ -15,6 +15,9 @@ const EXPIRY: Duration = Duration::from_millis(12_500);
 /// The remark on two holders between whose acquisitions the set had no writer.
 pub(in crate::api) const WITHOUT_WRITER: &str = ", after a time without a writer";
 
+pub(in crate::api) const PENDING_TOKEN: &str =
+    "the fencing token of a request that has waited for an earlier holder is not higher";
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestRecord {
     pub(super) call: CallIndex,
@@ -117,10 +120,12 @@ impl Journal {
                     self.excuse_split_brain(period),
                 )
             } else if earlier.token >= hold.token {
-                (
-                    "the fencing token of a later holder of one key is not higher",
-                    self.excuse_loss(period),
-                )
+                let violation = if call.period.from < earlier.granted {
+                    PENDING_TOKEN
+                } else {
+                    "the fencing token of a later holder of one key is not higher"
+                };
+                (violation, self.excuse_loss(period))
             } else {
                 continue;
             };

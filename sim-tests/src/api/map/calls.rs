@@ -12,7 +12,7 @@ use smalti::collections::{
 };
 use smalti_sim::timeout;
 
-use super::model::{KEYS, KeyOperation, MapContents, MapState, PAIR};
+use super::model::{Insertion, KEYS, KeyOperation, MapContents, MapState, PAIR};
 use crate::api::actions::{Argument, MapCall};
 use crate::api::handles::{AppHandle, HandleNeed, TypedHandle};
 use crate::api::journal::{CallRecord, Journal, Method};
@@ -321,6 +321,15 @@ impl AppProcess {
             .is_some_and(|state| state.contents.contains_key(&EXPIRING))
     }
 
+    /// Makes the next watch start at the earliest known state of the current generation, so that
+    /// the oracles also see the states that no read has returned.
+    pub(in crate::api) fn rewind(&self) {
+        let last_read = self.last_read.take();
+        let generation = last_read.map(|state| state.version.generation);
+        let first = generation.and_then(|it| self.journal().map.first_state(it));
+        self.last_read.replace(first);
+    }
+
     fn read_locally(&self, handle: &AppHandle) {
         let Some(map) = handle
             .replica()
@@ -445,6 +454,15 @@ impl AppProcess {
                     || version.index <= state.version.index
                 {
                     self.fail("a watch yields a change twice or out of order");
+                }
+                for change in &changes {
+                    if let MapChange::Inserted(key, value) = change {
+                        self.journal().observe_insertion(Insertion {
+                            key: *key,
+                            id: value.id,
+                            version,
+                        });
+                    }
                 }
                 state.version = version;
                 apply(&mut state.contents, changes);

@@ -64,10 +64,19 @@ struct Sighting {
     state: MapState,
 }
 
+/// An insertion that a watch has yielded.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Insertion {
+    pub(super) key: u8,
+    pub(super) id: u64,
+    pub(super) version: Version,
+}
+
 #[derive(Debug, Default)]
 pub(in crate::api) struct MapRecords {
     accesses: Vec<KeyAccess>,
     sightings: Vec<Sighting>,
+    insertions: Vec<Insertion>,
     pub(in crate::api) has_large_values: bool,
 }
 
@@ -79,6 +88,13 @@ impl MapRecords {
             operation,
             previous: KeyValue::Unknown,
         });
+    }
+
+    /// Returns the earliest state of `generation` that any process has seen.
+    pub(super) fn first_state(&self, generation: Generation) -> Option<MapState> {
+        let states = self.sightings.iter().map(|sighting| &sighting.state);
+        let states = states.filter(|state| state.version.generation == generation);
+        states.min_by_key(|state| state.version.index).cloned()
     }
 
     /// Records the value that `key` had before `call`.
@@ -151,6 +167,19 @@ impl Journal {
         let at = self.stamp();
         let state = state.clone();
         self.map.sightings.push(Sighting { process, at, state });
+    }
+
+    /// Records an insertion, and checks that its value was not inserted at another version.
+    pub(super) fn observe_insertion(&mut self, new: Insertion) {
+        let repeats = |old: &&Insertion| {
+            (old.key, old.id) == (new.key, new.id)
+                && old.version.generation == new.version.generation
+                && old.version.index != new.version.index
+        };
+        if let Some(old) = self.map.insertions.iter().find(repeats) {
+            self.fail(format!("a write is applied twice: {old:?}, {new:?}"));
+        }
+        self.map.insertions.push(new);
     }
 
     /// Checks the map, and returns a finding for each generation.
