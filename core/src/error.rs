@@ -152,15 +152,16 @@ classify! {
         | Self::HasQuorum
         | Self::NoConflict
         | Self::NotInConflict
+        | Self::InConflict
         | Self::UnknownConsumerGroup | Self::NoDeadLetters | Self::UnknownKey
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive
         | Self::NotWaiting => FailedPrecondition,
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,
-        Self::NotDeleted => Unavailable,
-        Self::Unconfirmed | Self::NotCommitted => TimedOut,
-    } applied if |error| matches!(error, Self::Unconfirmed | Self::NotCommitted);
+        Self::NoQuorum => Unavailable,
+        Self::NotCommitted => TimedOut,
+    } applied if |error| matches!(error, Self::NotCommitted);
 
     for<C> type WriteError<C> {
         Self::Command(error) => error.kind(),

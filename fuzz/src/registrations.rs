@@ -5,7 +5,7 @@
 
 use smalti_base::wire::{decode, encode};
 use smalti_consensus::creation::testing::{CreationCluster, list};
-use smalti_consensus::creation::{GroupInput, GroupOutput, Input, ListEntry};
+use smalti_consensus::creation::{GroupOutput, Input, ListEntry};
 use smalti_consensus::{Claim, Storage};
 
 use crate::script::Script;
@@ -39,7 +39,7 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
             cluster.nodes[node].settings.storage = storage;
             cluster.open(node, Claim::Candidate);
         }
-        3 => cluster.group_input(node, GroupInput::ForceDelete(None)),
+        3 => cluster.delete(node),
         4 => cluster.leave(node),
         5 if script.below(2) == 0 => cluster.queue(node, Input::Disconnected(peer)),
         5 => cluster.queue(node, Input::SessionClosed(peer)),

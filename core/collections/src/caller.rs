@@ -1,7 +1,7 @@
 //! The per-command state that members track about the writer of a command.
 
 use bytes::Bytes;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, WallTime};
 
 use super::command::{Condition, OnMismatch};
 use super::value::{AnyValue, ExpectedValue};
@@ -10,6 +10,8 @@ use super::value::{AnyValue, ExpectedValue};
 pub(super) struct CommandCaller<'a> {
     /// The time of the command on the group's monotonic clock.
     pub(super) now: Duration,
+    /// The time of the command on the wall clock of its leader.
+    pub(super) timestamp: WallTime,
     pub(super) conditions: &'a [Condition],
     /// See [`Response::mismatches`](super::Response::mismatches). Each mismatch either ends the
     /// batch or also appears in a reply, so the limit for results bounds this list.

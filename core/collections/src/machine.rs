@@ -168,7 +168,7 @@ impl CollectionMachine {
         let applied = self.contents.apply(
             command,
             &mut from,
-            entry.elapsed,
+            entry,
             &mut changes,
             &mut self.last_complete,
         );

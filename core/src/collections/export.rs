@@ -91,8 +91,12 @@ impl ClientService for CollectionService {
         }))
     }
 
+    fn grants_leases(&self) -> bool {
+        self.types.has_leases()
+    }
+
     fn window_growth(&self) -> WindowGrowth {
-        if self.types.has_leases() {
+        if self.grants_leases() {
             WindowGrowth::UntilCommand
         } else {
             WindowGrowth::Adaptive

@@ -173,8 +173,9 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     ///
     /// # Errors
     /// Fails if the key or the value cannot be stored, if 65,536 requests of this node are already
-    /// waiting, or if the leases stop on this node. While the group has no quorum, the request
-    /// waits, and logs a warning after each command timeout.
+    /// waiting, or if the leases stop on this node. A client of an in-memory set fails with
+    /// [`FailedPrecondition`](ErrorKind::FailedPrecondition). While the group has no quorum, the
+    /// request waits, and logs a warning after each command timeout.
     ///
     /// # Cancel safety
     /// If the future is dropped, the request leaves the queue.
@@ -286,7 +287,21 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         let may_wait = if_held == IfHeld::Wait;
         let any_key = AnyKey::new(key.clone());
         let value = AnyValue::new(value);
-        let granted = self.task.acquire(any_key, value, may_wait).await?;
+        let access = &self.task.table.access;
+        let granted = match self.task.acquire(any_key, value, may_wait).await {
+            // The gateway of an in-memory set admits every client as a reader.
+            Err(error)
+                if error.kind() == ErrorKind::PermissionDenied
+                    && access.is_client_of_in_memory_group() =>
+            {
+                return Err(failure(
+                    ErrorKind::FailedPrecondition,
+                    "a client can acquire only durable leases; open the set with Storage::Durable \
+                     on its members, or join it as a writer",
+                ));
+            }
+            granted => granted?,
+        };
         Ok(granted.map(|(grant, claim)| Lease::new(key, grant, claim)))
     }
 }

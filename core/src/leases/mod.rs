@@ -34,9 +34,9 @@
 //!
 //! These guarantees hold within one [generation](crate::groups::Generation) of the group. A forced
 //! recovery or a split brain creates another generation, which may grant a key that is still held
-//! in the first. Across generations, the order of tokens depends on the nodes' wall clocks. A
-//! restart of all members of an in-memory set also creates a generation, so use durable storage if
-//! clients hold leases.
+//! in the first. Across generations, the order of tokens depends on the leaders' wall clocks. A
+//! restart of all members of an in-memory set also creates a generation, so clients can acquire
+//! only durable leases.
 //!
 //! Restoring a backup into a running group changes no holder and never lowers a token. If all state
 //! has been lost, new tokens start at the wall clock in microseconds, or at the [configured

@@ -281,8 +281,8 @@ pub(crate) enum GroupCommand {
     Create(OperatorArguments),
     /// Delete a group and all of its data on every node
     ///
-    /// The group does not need a quorum of its voters. Nodes that are down delete their data when
-    /// they return.
+    /// The deletion requires a quorum of the voters, which may be passive members. Nodes that are
+    /// down delete their data when they return.
     ///
     /// Example: smalti group delete orders --operator-key-file operator.key
     Delete(OperatorArguments),

@@ -349,7 +349,8 @@ impl AppProcess {
                 self.audit_map(&handle).await?;
                 continue;
             }
-            for key in 0..2 {
+            // A client acquires only durable leases.
+            for key in (0..2).filter(|_| handle.is_writer() || self.run.setup.is_durable) {
                 let lease = self.acquire(&handle, Method::Acquire, key).await?;
                 self.release(lease.expect("acquire waits for the lease"))
                     .await?;

@@ -161,6 +161,13 @@ impl Journal {
             }
             ErrorKind::LimitExceeded => Err(()),
             _ if call.method == Method::FutileTransfer || self.follows_transfer(call) => Ok(None),
+            ErrorKind::FailedPrecondition
+                if matches!(call.method, Method::Acquire | Method::TryAcquire)
+                    && handle.is_some_and(|it| it.role == HandleRole::Client)
+                    && !self.setup.is_durable =>
+            {
+                Ok(None)
+            }
             // A durable member retains the last copy.
             ErrorKind::FailedPrecondition
                 if call.method == Method::Leave

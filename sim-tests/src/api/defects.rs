@@ -4,14 +4,10 @@
 //! it causes, so that frequent failures do not hide rare ones. The fix of a defect moves its world
 //! to the regression tests, and deletes its entry here.
 
-use super::actions::{AdminCommand, NodeAction};
+use super::actions::NodeAction;
 use super::context::FAILOVER;
-use super::journal::{
-    CallRecord, CallResult, Declaration, FaultRecord, HandleRecord, HandleRole, Journal, Method,
-    Stamp,
-};
-use super::leases::model::{PENDING_TOKEN, WITHOUT_WRITER};
-use super::world::{Credential, Protection};
+use super::journal::{CallRecord, CallResult, HandleRecord, HandleRole, Journal, Method, Stamp};
+use super::world::Protection;
 use crate::Excuse;
 
 pub(super) struct OpenDefect {
@@ -33,38 +29,6 @@ const fn excuse(name: &'static str, limit_ppm: u32) -> Excuse {
 }
 
 pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
-    OpenDefect {
-        excuse: excuse(
-            "Deleted data returns with a node that has missed more than eight deletions",
-            10_000,
-        ),
-        world: "nine-missed-deletions",
-        explains: missed_deletions,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "Two nodes can hold an in-memory lease if one of them is a client",
-            20_000,
-        ),
-        world: "two-holders",
-        explains: two_holders,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A pending request for an in-memory lease can receive a lower fencing token",
-            10_000,
-        ),
-        world: "pending-request-token",
-        explains: outdated_token,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A deletion that the members have ignored can take effect later",
-            50_000,
-        ),
-        world: "ignored-deletion",
-        explains: ignored_command,
-    },
     OpenDefect {
         excuse: excuse(
             "A node without a ticket can use up the groups of a host",
@@ -152,11 +116,6 @@ fn is_lasting_outage(violation: &str) -> bool {
     is_outage(violation) || violation.starts_with("after the last step")
 }
 
-/// Returns whether a violation is an effect of a generation that appears or ends unexpectedly.
-fn concerns_generations(violation: &str) -> bool {
-    contains_any(violation, &["generation", "the group was deleted"])
-}
-
 fn members(journal: &Journal) -> impl Iterator<Item = &HandleRecord> {
     journal
         .handles
@@ -169,56 +128,6 @@ fn is_hosted(journal: &Journal) -> bool {
         .processes
         .iter()
         .any(|process| process.hosts_since < Stamp::NEVER)
-}
-
-fn missed_deletions(journal: &Journal, violation: &str) -> bool {
-    let was_member = |fault: &&FaultRecord| {
-        let mut earlier = members(journal).filter(|handle| handle.period.from < fault.period.until);
-        is_hosted(journal)
-            || earlier.any(|handle| journal.process(handle.process).node == fault.node)
-    };
-    // A node needs some time to reconnect, and a member with a wrong key type stops.
-    let faults = journal.faults.iter().filter(was_member);
-    let absences = faults.map(|fault| fault.period.extended(FAILOVER));
-    let stopped = journal.first_mistyped_member(Declaration::WrongKeyType);
-    let has_missed_nine = absences
-        .chain(stopped.map(|at| at.until(Stamp::NEVER)))
-        .any(|absence| {
-            let deletions = journal.deletions.iter();
-            deletions
-                .filter(|it| absence.contains(it.at.until(it.at)))
-                .count()
-                > 8
-        });
-    has_missed_nine && (concerns_generations(violation) || is_outage(violation))
-}
-
-fn two_holders(journal: &Journal, violation: &str) -> bool {
-    !journal.setup.is_durable
-        && violation.starts_with("one key has two holders")
-        && violation.contains(WITHOUT_WRITER)
-        && violation.contains("of a Client")
-}
-
-fn outdated_token(journal: &Journal, violation: &str) -> bool {
-    !journal.setup.is_durable
-        && violation.starts_with(PENDING_TOKEN)
-        && violation.contains(WITHOUT_WRITER)
-}
-
-/// Checks for a command that the guest's own member has executed before the guest had a ticket.
-fn ignored_command(journal: &Journal, violation: &str) -> bool {
-    let has_effect = |call: &CallRecord| match call.method {
-        Method::Admin(Some(AdminCommand::Delete)) => !call.is_refused(),
-        Method::Admin(Some(AdminCommand::Create)) => call.result == CallResult::Succeeded,
-        _ => false,
-    };
-    journal.setup.guest == Some(Credential::Ticket)
-        && journal.admitted.is_some()
-        && journal.calls.iter().any(has_effect)
-        && (concerns_generations(violation)
-            || is_outage(violation)
-            || violation.starts_with("a member has a value that the guest has written"))
 }
 
 fn full_host(journal: &Journal, violation: &str) -> bool {

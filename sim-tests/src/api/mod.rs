@@ -117,6 +117,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StartedWhileStopping => Some("api-collections"),
         Mutant::SessionOutlivesTtl
         | Mutant::ReleasedWhileHeld
+        | Mutant::ClientAcquiresInMemory
         | Mutant::FencingTokenReused
         | Mutant::WaiterOvertakes => Some("api-leases"),
         Mutant::TicketNotRequired | Mutant::TombstoneEndsRegistration => Some("api-guest"),

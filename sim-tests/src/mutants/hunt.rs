@@ -255,7 +255,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeletionNotRecorded
         | Mutant::DeletionLostInRecovery
         | Mutant::TombstoneEndsRegistration
-        | Mutant::TombstoneSentWithoutQuorum
+        | Mutant::OriginNotInherited
+        | Mutant::ClientMissesDeletion
+        | Mutant::ClientAcquiresInMemory
         | Mutant::PassiveRecovers
         | Mutant::PassiveCompactsWithoutEvents
         // No campaign checks which voter leads, or in which term a command is applied.

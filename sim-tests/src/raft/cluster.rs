@@ -738,7 +738,7 @@ impl Environment<MemberDriver> for RaftCluster {
             Input::Limits(limits) => digest(&limits.disk.level),
             Input::PersistFailed(_)
             | Input::EventsUnpinned
-            | Input::ForceDelete
+            | Input::RewriteRecord
             | Input::Restart
             | Input::Abandon
             | Input::Leave

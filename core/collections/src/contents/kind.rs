@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use smalti_base::time::Duration;
+use smalti_consensus::ApplyContext;
 
 use super::AnyChange;
 use crate::caller::CommandCaller;
@@ -30,7 +30,7 @@ pub trait Contents: Any + Send + Sync {
         &mut self,
         command: &Command<'_>,
         from: &mut Decoder<'_>,
-        now: Duration,
+        entry: ApplyContext<'_>,
         changes: &mut ChangeCollector<AnyChange>,
         last_complete: &mut Option<Arc<dyn Contents>>,
     ) -> Result<Response, ElementDecodeError>;
@@ -130,7 +130,7 @@ impl<K: ContentsKind> Contents for K {
         &mut self,
         command: &Command<'_>,
         from: &mut Decoder<'_>,
-        now: Duration,
+        entry: ApplyContext<'_>,
         changes: &mut ChangeCollector<AnyChange>,
         last_complete: &mut Option<Arc<dyn Contents>>,
     ) -> Result<Response, ElementDecodeError> {
@@ -150,7 +150,8 @@ impl<K: ContentsKind> Contents for K {
         // a copy for rollback, which is cheap because the contents are a persistent data structure.
         let before = (operations.len() > 1).then(|| self.clone());
         let mut caller = CommandCaller {
-            now,
+            now: entry.elapsed,
+            timestamp: entry.timestamp,
             conditions: &command.conditions,
             mismatches: Vec::new(),
         };

@@ -325,7 +325,7 @@ impl Client {
         let releases = std::iter::from_fn(|| self.releases.pop_first());
         let header = Header {
             renewal,
-            min_token: self.min_token.max(now.wall.as_micros()),
+            min_token: self.min_token,
             releases: releases.take(RELEASES_MAX).collect(),
         };
         let mut requests = Vec::new();

@@ -133,10 +133,10 @@ impl ContentsKind for LeaseTable {
     fn execute_operation(
         &mut self,
         operation: LeaseOperation,
-        _caller: &mut CommandCaller<'_>,
+        caller: &mut CommandCaller<'_>,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> Result<Reply, OperationFailure> {
-        Ok(encoded(&self.execute(operation, changes)))
+        Ok(encoded(&self.execute(operation, caller.timestamp, changes)))
     }
 
     fn into_items(self) -> impl Iterator<Item = impl Encode> + Send + 'static {

@@ -9,6 +9,7 @@ use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
+use smalti_base::time::WallTime;
 use smalti_base::wire::bounded_list;
 
 use crate::contents::Probe;
@@ -59,8 +60,7 @@ pub struct LeaseRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) renewal: Renewal,
-    /// A lower bound for all tokens that are assigned from now on. It keeps tokens increasing even
-    /// if the table has been lost.
+    /// A lower bound for all tokens that are assigned from now on.
     pub(super) min_token: u64,
     #[serde(deserialize_with = "bounded_list::vec::<_, _, RELEASES_MAX>")]
     pub(super) releases: Vec<ClaimId>,
@@ -198,10 +198,11 @@ impl LeaseTable {
     pub(super) fn execute(
         &mut self,
         operation: LeaseOperation,
+        timestamp: WallTime,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
         match operation {
-            LeaseOperation::Update(update) => self.update(update, changes),
+            LeaseOperation::Update(update) => self.update(update, timestamp, changes),
             LeaseOperation::Expire(sessions) => {
                 for (id, sequence) in sessions {
                     let is_unchanged = self
@@ -232,6 +233,7 @@ impl LeaseTable {
     fn update(
         &mut self,
         Update { header, requests }: Update,
+        timestamp: WallTime,
         changes: &mut ChangeCollector<AnyChange>,
     ) -> UpdateReply {
         let id = header.renewal.session;
@@ -245,9 +247,10 @@ impl LeaseTable {
         for claim in header.releases {
             self.release(id, claim, changes);
         }
-        self.last_token = self
-            .last_token
-            .max(header.min_token.clamp(1, MIN_TOKEN_MAX) - 1);
+        // Safety: the wall clock keeps tokens increasing even if an earlier table has been lost. It
+        // must be the leader's, because the update may have been waiting since before that loss.
+        let min_token = header.min_token.max(timestamp.as_micros());
+        self.last_token = self.last_token.max(min_token.clamp(1, MIN_TOKEN_MAX) - 1);
         let mut denied = Vec::new();
         for request in requests {
             if request.may_wait || !self.queues.contains_key(&request.key) {

@@ -86,6 +86,7 @@ impl Cluster {
     fn apply(&mut self, operation: LeaseOperation) -> UpdateReply {
         self.table.execute(
             operation,
+            self.now.wall,
             &mut ChangeCollector::new(AnyChange::retained_size),
         )
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 
-use super::protocol::{ClientId, ClientMessage, GatewayMessage, GatewayStatus};
+use super::protocol::{ClientId, ClientMessage, GatewayMessage, GatewayRefusal, GatewayStatus};
 use crate::replica::{Applied, Replica};
 use crate::{
-    Batch, COMMAND_LEN_MAX, CommandKind, Config, Generation, Index, Member, Run, Sequence,
-    SessionId, SessionOwner, Version,
+    Batch, COMMAND_LEN_MAX, CommandKind, Config, Deletions, Generation, Index, Member, Run,
+    Sequence, SessionId, SessionOwner, Version,
 };
 
 /// The size of the outputs in bytes at which a report is split.
@@ -102,11 +102,19 @@ impl GatewayMachine {
         id: ClientId,
         message: ClientMessage,
         last: Index,
+        deletions: &Deletions,
     ) -> Option<Forwarded> {
         let client = self.clients.get_mut(&id)?;
         // Safety: any node with the group key can be a client, and the leader trusts this member.
         let may_write = client.may_write || mutant!(config, ReadOnlyClientWrites);
         match message {
+            // Safety: the client would otherwise continue with another group of the same name.
+            ClientMessage::Attach {
+                seen: Some(seen), ..
+            } if deletions.contains(&seen.generation) && !mutant!(config, ClientMissesDeletion) => {
+                let refused = GatewayMessage::Refused(GatewayRefusal::Deleted);
+                self.messages.push((id, refused));
+            }
             ClientMessage::Attach { seen, session } if !client.is_served => {
                 client.attaching = Some((seen, session));
                 self.has_waiting = true;

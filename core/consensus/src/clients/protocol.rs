@@ -137,8 +137,11 @@ impl FollowEnd {
 pub struct GatewayAccepted {
     /// The proof that the member is a writer.
     pub proof: MemberProof,
-    /// Whether the client has proved the write key, or the group has none.
+    /// Whether the member forwards the client's commands. That requires the write key if the group
+    /// has one, and durable storage for a set of leases.
     pub may_write: bool,
+    /// Whether the member stores the group on disk.
+    pub is_durable: bool,
     /// Whether the member requires tickets.
     pub requires_tickets: bool,
 }
@@ -164,7 +167,7 @@ pub enum GatewayRefusal {
     /// The start position is not part of the group's current history.
     #[error("the position is not part of the group's history")]
     Invalid(PositionError),
-    /// The group was deleted while the member was serving the client.
+    /// The generation that the client has last used was deleted.
     #[error("the group was deleted")]
     Deleted,
     /// The member would ignore a part of a command, at which an older member could stop.

@@ -53,7 +53,10 @@ impl TestGateway {
     fn turn(&mut self, log: &mut Vec<Entry>, messages: Vec<ClientMessage>) -> Vec<GatewayMessage> {
         for message in messages {
             let last = Index(log.len() as u64);
-            match self.machine.receive(&self.config, STREAM, message, last) {
+            match self
+                .machine
+                .receive(&self.config, STREAM, message, last, &crate::Deletions::NONE)
+            {
                 Some(Forwarded::Open(owner)) => push(log, Payload::Open(owner)),
                 Some(Forwarded::Commands(batch)) => push(log, Payload::Commands(batch)),
                 None => {}

@@ -34,10 +34,10 @@ pub use self::basics::limits::{DiskLevel, DiskLimits, NodeLimits};
 pub(crate) use self::basics::name::SharedNames;
 pub use self::basics::name::{LocalName, NamedVoter, NodeName, Zone};
 pub(crate) use self::basics::throughput;
-pub(crate) use self::basics::types::TERM_MAX;
 pub use self::basics::types::{
     Generation, Index, LogTime, Member, Position, Run, Runs, Sequence, Term, Version,
 };
+pub(crate) use self::basics::types::{Origin, TERM_MAX};
 pub use self::basics::version_limit::{MemberVersion, VersionLimit};
 pub use self::driver::creation::{Claim, Creation, Registration, Unconfirmed};
 pub use self::driver::io::{

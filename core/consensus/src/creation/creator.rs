@@ -1,4 +1,4 @@
-//! Creates, confirms and deletes one group through the bootstrap quorum.
+//! Creates and confirms one group through the bootstrap quorum, and publishes its deletions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,9 +13,9 @@ use super::FAILURE_TIMEOUT;
 use super::io::{Config, GroupInput, GroupOutput, GroupSettings};
 use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
 use super::peers::Peers;
-use super::proof::{Credential, Tombstone, Tombstones};
+use super::proof::{Credential, Tombstones};
 use super::waiting::Waiting;
-use crate::{Claim, Deletions, Generation, Registration, Storage, Unconfirmed};
+use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
 
 /// The upper limit of the random delay after concurrent attempts have refused each other.
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));
@@ -26,8 +26,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a recovered generation waits for the bootstrap quorum.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an operator's deletion waits for the bootstrap quorum.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 enum CreatorPhase {
@@ -47,22 +45,6 @@ enum CreatorPhase {
 enum ForcedCreation {
     Restoring,
     Complete,
-}
-
-/// An operator's deletion, which needs no quorum of the voters.
-#[derive(Debug)]
-struct Deletion {
-    stage: DeletionStage,
-    /// The time at which the node stops waiting for the bootstrap quorum.
-    deadline: Instant,
-}
-
-#[derive(Debug)]
-enum DeletionStage {
-    /// The node waits for replies from a quorum, and can still abandon the deletion.
-    Requested(Option<Generation>),
-    /// A registrar may have stored the tombstone, so the deletion is irrevocable.
-    Sent(Box<Tombstone>),
 }
 
 #[derive(Debug)]
@@ -90,7 +72,6 @@ pub(super) struct Creator {
     was_registered: bool,
     is_confirmed: bool,
     forced: Option<ForcedCreation>,
-    deletion: Option<Deletion>,
     waiting: Option<Waiting>,
     pub(super) outputs: VecDeque<GroupOutput>,
 }
@@ -120,7 +101,6 @@ impl Creator {
             was_registered: false,
             is_confirmed: false,
             forced: None,
-            deletion: None,
             waiting: None,
             outputs: VecDeque::new(),
         }
@@ -133,10 +113,6 @@ impl Creator {
             CreatorPhase::Attempting { versions, .. } => Some(versions.get(registrar).copied()),
             CreatorPhase::Creating(_) => Some(None),
         };
-        let mut tombstones = self.tombstones.clone();
-        if let Some(DeletionStage::Sent(tombstone)) = self.deletion_stage() {
-            tombstones.insert(self.group, tombstone);
-        }
         Some(Statement {
             sequence: self.sequence?,
             name: self.settings.name.clone(),
@@ -145,7 +121,7 @@ impl Creator {
             attempt: attempt.map(|version| Attempt { version }),
             credential: self.credential,
             deleted: self.deleted,
-            tombstones,
+            tombstones: self.tombstones.clone(),
         })
     }
 
@@ -183,7 +159,7 @@ impl Creator {
             GroupInput::Admitted => self.settings.needs_ticket = false,
             GroupInput::JoinOnly(join_only) => self.settings.join_only = join_only,
             GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
-                let known = self.registered().map_or(0, |(epoch, _)| epoch);
+                let known = self.registered_epoch().unwrap_or(0);
                 let epoch = known.saturating_add(1).max(self.deleted.next_epoch());
                 self.forced = Some(if is_restore {
                     ForcedCreation::Restoring
@@ -196,21 +172,13 @@ impl Creator {
             }
             GroupInput::Force { .. } => {}
             GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
-            GroupInput::ForceDelete(own) if self.deletion.is_none() => {
-                self.deletion = Some(Deletion {
-                    stage: DeletionStage::Requested(own),
-                    deadline: now + DELETION_TIMEOUT,
-                });
-                // Only new replies show that the registrars are still alive.
-                self.restate(CreatorPhase::Idle(now));
-            }
-            GroupInput::ForceDelete(_) => {}
             GroupInput::Deleted(deletions) => self.publish(now, &deletions),
             GroupInput::Verified(deletions) => self.accept(now, &deletions),
         }
     }
 
-    /// Signs a tombstone for `deletions`, so that nodes that never met a member learn of them.
+    /// Signs a tombstone for the committed `deletions`, so that nodes that never meet a member learn
+    /// of them.
     fn publish(&mut self, now: Instant, deletions: &Deletions) {
         if !self.deleted.merge(deletions) {
             return;
@@ -234,12 +202,10 @@ impl Creator {
     pub(super) fn succeed(&mut self, now: Instant, earlier: Self) {
         self.tombstones = earlier.tombstones;
         self.unpublished = earlier.unpublished;
-        self.deletion = earlier.deletion;
         self.accept(now, &earlier.deleted);
     }
 
-    /// Withdraws the node's claim, because the node has left the group. A pending deletion
-    /// continues, because it may be the reason: another member can receive the tombstone first.
+    /// Withdraws the node's claim, because the node has left the group.
     pub(super) fn leave(&mut self, now: Instant) {
         self.has_left = true;
         self.handle(now, GroupInput::Claim(Claim::None));
@@ -247,16 +213,14 @@ impl Creator {
 
     /// Returns whether the creator has no work left.
     pub(super) const fn has_ended(&self) -> bool {
-        self.has_left && self.unpublished.is_none() && self.deletion.is_none()
+        self.has_left && self.unpublished.is_none()
     }
 
     pub(super) fn receive(&mut self, now: Instant, config: &Config, registrar: PeerId, view: View) {
         if Some(view.sequence) != self.sequence {
             return;
         }
-        // A member that is deleting the group ignores the tombstones in a view. A tombstone would
-        // stop the member, which must keep running until a quorum has stored its own tombstone.
-        if self.deletion.is_none() && self.tombstones.merge(self.group, &view.tombstones) {
+        if self.tombstones.merge(self.group, &view.tombstones) {
             let claims = self.tombstones.claims();
             if mutant!(config, TombstoneEndsRegistration) {
                 claims.iter().for_each(|(_, it)| self.accept(now, it));
@@ -281,12 +245,11 @@ impl Creator {
 
     /// Returns whether the creator waits for a timeout or for the quorum.
     pub(super) fn is_busy(&self) -> bool {
-        let is_waiting = match &self.claim {
+        match &self.claim {
             Claim::Candidate => true,
             Claim::Member(own) => own.unconfirmed.is_some() && !self.is_confirmed,
             Claim::None => false,
-        };
-        is_waiting || self.deletion.is_some()
+        }
     }
 
     pub(super) fn retry_at(&self, now: Instant) -> Option<Instant> {
@@ -296,23 +259,16 @@ impl Creator {
         }
     }
 
-    pub(super) fn update(
-        &mut self,
-        now: Instant,
-        config: &Config,
-        peers: &Peers,
-        rng: &mut ChaCha8Rng,
-    ) {
+    pub(super) fn update(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) {
         if let Some(own) = self.unpublished {
             // Other members publish the same deletion, and their tombstones may evict this one.
-            let is_named = |view: &View| own.generations().all(|it| view.tombstones.name(&it));
+            let is_named = |view: &View| own.origins().all(|it| view.tombstones.name(it));
             if self.has_quorum(now, peers, self.agreeing(is_named)) {
                 self.unpublished = None;
             }
         }
         let waiting = match self.claim.clone() {
             _ if !self.is_busy() => None,
-            _ if self.deletion.is_some() => self.delete(now, config, peers),
             Claim::Candidate => self.create(now, peers, rng),
             Claim::Member(own) => self.confirm(now, peers, &own),
             Claim::None => None,
@@ -436,89 +392,13 @@ impl Creator {
         }
     }
 
-    fn delete(&mut self, now: Instant, config: &Config, peers: &Peers) -> Option<Waiting> {
-        let &Deletion {
-            ref stage,
-            deadline,
-        } = self.deletion.as_ref()?;
-        let is_late = now >= deadline;
-        let agreeing = match stage {
-            DeletionStage::Sent(it) => self.agreeing(|view| view.tombstones.contains(it)),
-            // Safety: the operator takes a failed deletion as having no effect, and may recover the
-            // group instead. If the request remained, it would delete the later writes too.
-            DeletionStage::Requested(own) if is_late || self.has_switched_from(*own) => {
-                self.deletion = None;
-                self.outputs.push_back(GroupOutput::DeleteAbandoned);
-                self.restate(CreatorPhase::Idle(now));
-                return None;
-            }
-            // A single stored tombstone deletes the group, so none is sent without a quorum.
-            _ if !self.has_quorum(now, peers, self.agreeing(|_| true))
-                && !mutant!(config, TombstoneSentWithoutQuorum) =>
-            {
-                return self.missing_quorum(now, peers);
-            }
-            _ => match self.tombstone() {
-                Some(tombstone) => {
-                    let stage = DeletionStage::Sent(Box::new(tombstone));
-                    self.deletion = Some(Deletion { stage, deadline });
-                    self.restate(CreatorPhase::Idle(now));
-                    return None;
-                }
-                // There is nothing to delete if a quorum knows of no generation.
-                None => self.agreeing(|view| view.version.is_some()),
-            },
-        };
-        let is_committed = self.has_quorum(now, peers, agreeing);
-        if is_committed {
-            self.outputs.push_back(GroupOutput::DeleteCommitted);
-        } else if !is_late {
-            return self.missing_quorum(now, peers);
-        }
-        // A tombstone that was sent takes effect even without a quorum. The member would otherwise
-        // continue to accept writes that the tombstone destroys later.
-        if let DeletionStage::Sent(tombstone) = self.deletion.take()?.stage {
-            self.tombstones.insert(self.group, &tombstone);
-            self.accept(now, &tombstone.deletions);
-            if !is_committed {
-                self.unpublished = Some(tombstone.deletions);
-            }
-        }
-        None
-    }
-
-    fn deletion_stage(&self) -> Option<&DeletionStage> {
-        self.deletion.as_ref().map(|it| &it.stage)
-    }
-
-    /// Returns whether the node was a member of `generation`, and is now a member of another one.
-    fn has_switched_from(&self, generation: Option<Generation>) -> bool {
-        let is_other = |own: &Registration| generation.is_some_and(|it| it != own.generation);
-        matches!(&self.claim, Claim::Member(own) if is_other(own))
-    }
-
-    fn tombstone(&self) -> Option<Tombstone> {
-        let (epoch, generations) = match (&self.claim, self.deletion_stage()) {
-            (Claim::Member(own), _) => (own.epoch, [&[own.generation], &own.replaces[..]].concat()),
-            (Claim::None, Some(DeletionStage::Requested(Some(own)))) => (0, vec![*own]),
-            _ => self
-                .registered()
-                .map(|(epoch, generations)| (epoch, generations.to_vec()))?,
-        };
-        let deletions = self.deleted.with(epoch, generations);
-        Some(self.settings.prover.tombstone(deletions))
-    }
-
-    /// Returns the highest epoch that any registrar reports as registered, and the generations that
-    /// this registrar reports.
-    fn registered(&self) -> Option<(u32, &[Generation])> {
-        let registered = self.views.values().filter_map(|view| match &view.obstacle {
-            Some(Obstacle::Registered {
-                epoch, generations, ..
-            }) => Some((*epoch, &generations[..])),
+    /// Returns the highest epoch that any registrar reports as registered.
+    fn registered_epoch(&self) -> Option<u32> {
+        let epochs = self.views.values().filter_map(|view| match view.obstacle {
+            Some(Obstacle::Registered { epoch, .. }) => Some(epoch),
             _ => None,
         });
-        registered.max()
+        epochs.max()
     }
 
     // ---- Reasons ----

@@ -165,9 +165,6 @@ pub enum GroupInput {
     },
     /// The restore of a forced creation has succeeded.
     Restored,
-    /// An operator deletes the group without a quorum of its voters. The argument is the node's
-    /// generation, which it does not claim if it has lost its log.
-    ForceDelete(Option<Generation>),
     /// The group's state machine knows of these deletions. The node publishes a tombstone for any
     /// that it has not learned from a tombstone.
     Deleted(Box<Deletions>),
@@ -215,11 +212,6 @@ pub enum GroupOutput {
     Tombstones(Vec<(PeerId, Deletions)>),
     /// These generations are deleted.
     Deleted(Box<Deletions>),
-    /// A quorum has stored the result of [`GroupInput::ForceDelete`].
-    DeleteCommitted,
-    /// [`GroupInput::ForceDelete`] has no effect, because no quorum has replied in time or the node
-    /// has switched to another generation.
-    DeleteAbandoned,
     /// The reason why the group is not created or confirmed has changed.
     Waiting(Option<Waiting>),
 }

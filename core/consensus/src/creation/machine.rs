@@ -263,7 +263,7 @@ impl Bootstrap {
         let mut changed = Vec::new();
         let mut ended = Vec::new();
         for (group, creator) in &mut self.groups {
-            creator.update(now, &self.config, &self.peers, &mut self.rng);
+            creator.update(now, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
             self.pending
                 .extend(outputs.map(|output| Output::Group(*group, output)));

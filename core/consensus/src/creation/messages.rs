@@ -10,7 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::bounded_list;
 
 use super::list::BootstrapList;
-use super::proof::{Credential, GENERATIONS_MAX, Tombstones};
+use super::proof::{Credential, Tombstones};
 use crate::{Claim, Deletions, Generation, Storage};
 
 /// The number of rows at which a part of the table is full. Each group counts as several rows.
@@ -147,8 +147,6 @@ pub(super) enum Obstacle {
     Registered {
         is_durable: bool,
         epoch: u32,
-        #[serde(deserialize_with = "bounded_list::vec::<_, _, GENERATIONS_MAX>")]
-        generations: Vec<Generation>,
         #[serde(deserialize_with = "bounded_list::vec::<_, _, NAMED_MAX>")]
         members: Vec<PeerId>,
     },

@@ -8,9 +8,9 @@ use smalti_base::wire::{self, bounded_list};
 
 use crate::keys::{GroupKey, PublicKey, WriteAccess};
 use crate::stored::Stored;
-use crate::{Deletions, Generation};
+use crate::{Deletions, Origin};
 
-/// The maximum number of generations in a registration or an obstacle.
+/// The maximum number of generations in a registration.
 pub(super) const GENERATIONS_MAX: usize = 32;
 
 /// Signs on behalf of a group's writers.
@@ -26,13 +26,13 @@ pub struct Prover {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Credential(pub(super) PublicKey, pub(super) Signature);
 
-/// A writer's statement that generations of a group are deleted.
+/// A writer's statement that the voters have committed deletions of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tombstone {
     pub(super) deletions: Deletions,
     pub(super) proof: Credential,
-    /// The node that has deleted the group. Registrars cannot validate this node's tickets, so they
-    /// only store and forward a tombstone. Each node that receives it validates the tickets.
+    /// The member that reports the deletions. Registrars cannot validate this node's tickets, so
+    /// they only store and forward a tombstone. Each node that receives it validates the tickets.
     pub(super) author: PeerId,
     /// The author's signature. Without it, a holder of the group's keys could name any author.
     pub(super) signature: Signature,
@@ -135,9 +135,9 @@ impl Tombstones {
         self.0.is_empty()
     }
 
-    /// Returns whether any tombstone claims that `generation` is deleted.
-    pub(super) fn name(&self, generation: &Generation) -> bool {
-        self.0.iter().any(|it| it.deletions.contains(generation))
+    /// Returns whether any tombstone claims that `origin` is deleted.
+    pub(super) fn name(&self, origin: Origin) -> bool {
+        self.0.iter().any(|it| it.deletions.names(origin))
     }
 
     /// Returns the claims of the tombstones, each with its author.

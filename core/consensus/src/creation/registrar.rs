@@ -678,7 +678,7 @@ mod tests {
         numbers: std::ops::Range<usize>,
     ) -> (Vec<GroupId>, StoredTable) {
         let author = SecretKey::from_bytes([3; 32]);
-        let deletions = Deletions::NONE.with(0, [Generation(Digest::from_bytes([4; 32]))]);
+        let deletions = Deletions::NONE.with(0, Generation(Digest::from_bytes([4; 32])));
         let delete_one = |number: usize| {
             let key = GroupKey::from_bytes(*Digest::of("key", &[&number.to_le_bytes()]).as_bytes());
             let group = key.group_id(None);

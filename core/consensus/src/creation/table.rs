@@ -8,7 +8,7 @@ use smalti_base::time::{Duration, Instant};
 
 use super::io::Config;
 use super::messages::{DurableRegistration, Export, NAMED_MAX, Obstacle, Row};
-use super::proof::{GENERATIONS_MAX, Tombstones};
+use super::proof::Tombstones;
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
 use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
 
@@ -66,14 +66,14 @@ impl GroupRows {
 
     /// Returns whether no node uses the group, and a tombstone names its registration.
     pub(super) fn appears_deleted(&self) -> bool {
-        let is_named = |record: DurableRegistration| self.tombstones.name(&record.generation);
+        let is_named = |it: DurableRegistration| self.tombstones.name(it.generation.origin());
         self.slots.is_empty() && self.record.is_none_or(is_named)
     }
 
     /// Returns the group's name if it is registered as durable, and not deleted.
     pub(super) fn durable_name(&self) -> Option<&str> {
         let record = self.record?;
-        (!self.tombstones.name(&record.generation)).then_some(&self.name)
+        (!self.tombstones.name(record.generation.origin())).then_some(&self.name)
     }
 
     pub(super) fn learn_name(&mut self, name: &str) {
@@ -84,6 +84,11 @@ impl GroupRows {
 
     /// Replaces the row of `peer`, which has verified the deletions in `deleted`.
     pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
+        if let (Storage::InMemory, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
+            // Only a deletion or an operator's creation raises the epoch. Without this, the name
+            // could not be opened again once the in-memory group has ended.
+            self.record.take_if(|old| it.epoch > old.epoch);
+        }
         if let (Storage::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
             let replaces = self.record.is_some_and(|old| {
                 (it.epoch >= old.epoch && it.replaces.contains(&old.generation))
@@ -210,22 +215,17 @@ fn registered<'a>(
     record: Option<DurableRegistration>,
     members: impl Iterator<Item = (PeerId, &'a Registration)>,
 ) -> Option<Obstacle> {
-    let mut generations = Vec::from_iter(record.map(|it| it.generation));
     let mut epoch = record.map_or(0, |it| it.epoch);
     let mut named = Vec::new();
     for (peer, registration) in members {
         epoch = epoch.max(registration.epoch);
-        if !generations.contains(&registration.generation) && generations.len() < GENERATIONS_MAX {
-            generations.push(registration.generation);
-        }
         if named.len() < NAMED_MAX {
             named.push(peer);
         }
     }
-    (!generations.is_empty()).then_some(Obstacle::Registered {
+    (record.is_some() || !named.is_empty()).then_some(Obstacle::Registered {
         is_durable: record.is_some(),
         epoch,
-        generations,
         members: named,
     })
 }

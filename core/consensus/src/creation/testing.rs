@@ -370,12 +370,17 @@ impl CreationCluster {
                     self.group_input(node, GroupInput::Verified(Box::new(*deletions)));
                 }
             }
-            GroupOutput::Tombstones(_)
-            | GroupOutput::Deleted(_)
-            | GroupOutput::DeleteCommitted
-            | GroupOutput::DeleteAbandoned => {}
+            GroupOutput::Tombstones(_) | GroupOutput::Deleted(_) => {}
         }
         self.nodes[node].outputs.push(output);
+    }
+
+    /// Commits the deletion of the generation of `node`, if it has one.
+    pub fn delete(&mut self, node: usize) {
+        if let Some(own) = &self.nodes[node].registration {
+            let deletions = crate::Deletions::NONE.with(own.epoch, own.generation);
+            self.group_input(node, GroupInput::Deleted(Box::new(deletions)));
+        }
     }
 }
 

@@ -552,17 +552,12 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.make_durable();
     create(&mut cluster, 3);
     cluster.partition(&[2], &[3]);
-    cluster.group_input(3, GroupInput::ForceDelete(None));
+    cluster.delete(3);
     cluster.run(1.0);
-    assert!(
-        cluster.nodes[3]
-            .outputs
-            .contains(&GroupOutput::DeleteCommitted)
-    );
     cluster.leave(3);
     cluster.open(4, Claim::Member(registration(1)));
     cluster.run(1.0);
-    let deletions = crate::Deletions::NONE.with(0, [registration(1).generation]);
+    let deletions = crate::Deletions::NONE.with(0, registration(1).generation);
     let deleted = GroupOutput::Deleted(Box::new(deletions));
     assert!(cluster.nodes[4].outputs.contains(&deleted));
     cluster.leave(4);
@@ -570,89 +565,34 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     assert_eq!(cluster.nodes[4].registration.as_ref().unwrap().epoch, 1);
 }
 
-fn is_deleted(cluster: &CreationCluster, node: usize) -> bool {
-    let mut outputs = cluster.nodes[node].outputs.iter();
-    outputs.any(|output| matches!(output, GroupOutput::Deleted(_)))
-}
-
-/// Returns a cluster whose node 0 is a bootstrap peer and the member of a durable group.
-fn with_durable_member(mutant: Option<Mutant>) -> CreationCluster {
-    let mut cluster = started(3, 3, mutant);
+#[test]
+fn a_tombstone_is_published_once_the_bootstrap_peers_return() {
+    let mut cluster = started(5, 3, None);
     cluster.make_durable();
-    create(&mut cluster, 0);
-    cluster
-}
-
-#[test]
-fn a_deletion_without_a_quorum_has_no_later_effect() {
-    for mutant in [None, Some(Mutant::TombstoneSentWithoutQuorum)] {
-        let mut cluster = with_durable_member(mutant);
-        cluster.crash(1);
-        cluster.crash(2);
-        cluster.group_input(0, GroupInput::ForceDelete(None));
-        cluster.run(21.0);
-        let outputs = &cluster.nodes[0].outputs;
-        assert_eq!(
-            outputs.contains(&GroupOutput::DeleteAbandoned),
-            mutant.is_none()
-        );
-        cluster.start(&[1, 2]);
-        cluster.run(100.0);
-        assert_eq!(is_deleted(&cluster, 0), mutant.is_some());
-    }
-}
-
-#[test]
-fn a_recovery_ends_a_deletion_that_waits_for_a_quorum() {
-    let mut cluster = with_durable_member(None);
-    let before = cluster.nodes[0].registration.clone().unwrap();
-    cluster.crash(1);
-    cluster.crash(2);
-    cluster.group_input(0, GroupInput::ForceDelete(Some(before.generation)));
-    cluster.run(1.0);
-    cluster.claim(0, Claim::Member(registration(9)));
-    cluster.start(&[1, 2]);
+    create(&mut cluster, 3);
+    (0..3).for_each(|node| cluster.crash(node));
+    cluster.delete(3);
+    cluster.leave(3);
     cluster.run(100.0);
-    assert!(!is_deleted(&cluster, 0));
-}
-
-/// The quorum fails after each number of steps, so that some runs have already sent the tombstone.
-#[test]
-#[ignore = "slow; runs in the long tier"]
-fn a_deletion_is_decided_at_its_deadline() {
-    let mut unconfirmed = 0;
-    for steps in 0..40 {
-        let mut cluster = with_durable_member(None);
-        cluster.group_input(0, GroupInput::ForceDelete(None));
-        for _ in 0..steps {
-            cluster.step(0);
-        }
-        cluster.crash(1);
-        cluster.crash(2);
-        cluster.run(21.0);
-        let outputs = &cluster.nodes[0].outputs;
-        let is_abandoned = outputs.contains(&GroupOutput::DeleteAbandoned);
-        unconfirmed += u32::from(!is_abandoned && !outputs.contains(&GroupOutput::DeleteCommitted));
-        assert_eq!(is_deleted(&cluster, 0), !is_abandoned, "{steps}");
-        cluster.start(&[1, 2]);
-        cluster.run(100.0);
-        assert_eq!(is_deleted(&cluster, 0), !is_abandoned, "{steps}");
-    }
-    assert!(unconfirmed > 0);
+    cluster.start(&[0, 1, 2]);
+    cluster.run(30.0);
+    create(&mut cluster, 4);
 }
 
 #[test]
-fn a_deletion_is_confirmed_after_its_member_has_stopped() {
-    let mut cluster = with_durable_member(None);
-    let own = cluster.nodes[0].registration.clone().unwrap();
-    cluster.group_input(0, GroupInput::ForceDelete(Some(own.generation)));
-    cluster.leave(0);
+fn a_forced_creation_in_memory_replaces_a_durable_registration() {
+    let mut cluster = started(5, 3, None);
+    cluster.make_durable();
+    create(&mut cluster, 3);
+    cluster.leave(3);
+    cluster.nodes[4].settings.storage = crate::Storage::InMemory;
+    assert_waits(&mut cluster, 4, 100.0);
+    cluster.group_input(4, GroupInput::Force { is_restore: false });
     cluster.run(1.0);
-    assert!(
-        cluster.nodes[0]
-            .outputs
-            .contains(&GroupOutput::DeleteCommitted)
-    );
+    assert!(cluster.is_serving(4));
+    cluster.leave(4);
+    cluster.run(1.0);
+    create(&mut cluster, 4);
 }
 
 /// The members ignore the tombstone of a writer whose ticket has expired, and keep their data. If
@@ -664,7 +604,7 @@ fn an_unverified_tombstone_ends_no_registration() {
         cluster.make_durable();
         cluster.nodes[4].distrusts_tombstones = true;
         create(&mut cluster, 3);
-        cluster.group_input(3, GroupInput::ForceDelete(None));
+        cluster.delete(3);
         cluster.run(1.0);
         cluster.leave(3);
         cluster.open(4, Claim::Candidate);

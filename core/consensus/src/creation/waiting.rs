@@ -107,9 +107,7 @@ impl fmt::Display for Waiting {
             Self::Members { members, .. } => write!(
                 f,
                 "the durable group exists, but no member is reachable{}; start a member, or run \
-                 `smalti group restore` or `smalti group create` if all disks are lost, or \
-                 `smalti group delete` if the group was deleted or an unauthorized node has created \
-                 it",
+                 `smalti group restore` or `smalti group create` if no member will return",
                 ids(members)
             ),
             Self::CompetingGeneration(members) => write!(

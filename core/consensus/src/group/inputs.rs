@@ -104,7 +104,8 @@ impl GroupMachine {
             Input::Confirm(generation) => self.with_member(|it, _| it.confirm(generation)),
             Input::Deleted(deletions) => record_deletions(&mut node.ctx, &deletions),
             Input::DeleteBy(deadline) => node.deletion.start(now, deadline),
-            Input::ForceDelete => self.erase(),
+            Input::RewriteRecord if node.ctx.generation().is_none() => self.stop_deleted(),
+            Input::RewriteRecord => {}
 
             Input::TransferLeadership(target) if self.transfer.is_none() => {
                 let raft = self.stage.active_mut().map(GroupMember::raft_mut);

@@ -272,7 +272,10 @@ impl GroupMachine {
         self.is_turn_open = true;
         let node = &mut self.node;
         let last = self.stage.log().last().index;
-        let request = node.gateway.receive(&node.ctx.config, id, message, last);
+        let deletions = &node.ctx.hard_state().deletions;
+        let request = node
+            .gateway
+            .receive(&node.ctx.config, id, message, last, deletions);
         if let Some((request, member)) = request.zip(self.stage.active_mut()) {
             member.submit_for_client(now, node, request);
         }

@@ -204,8 +204,8 @@ impl GroupMachine {
         true
     }
 
-    /// Records the deletion of the node's generation, if it has one. Notifies the connected
-    /// members, because they cannot learn the commit index from a member that has erased its log.
+    /// Records the deletion of the node's generation. Notifies the connected members, because they
+    /// cannot learn the commit index from a member that has erased its log.
     fn announce_deletion(&mut self) {
         let (ctx, Some(member)) = (&mut self.node.ctx, self.stage.member()) else {
             return;
@@ -227,13 +227,7 @@ impl GroupMachine {
         self.node.events.tracker_mut().delete();
     }
 
-    /// Deletes the node's generation, if it has one, and stops.
-    pub(super) fn erase(&mut self) {
-        self.announce_deletion();
-        self.stop_deleted();
-    }
-
-    fn stop_deleted(&mut self) {
+    pub(super) fn stop_deleted(&mut self) {
         self.node.ctx.erase();
         self.stop(StopReason::Deleted);
     }
@@ -248,7 +242,7 @@ impl GroupMachine {
         if hard_state.deletions.is_empty() {
             self.depart();
         } else {
-            self.erase();
+            self.stop_deleted();
         }
         true
     }

@@ -381,20 +381,13 @@ impl GroupMember {
             self.raft.commit()
         };
         let checked = std::mem::replace(&mut self.undeleted, commit);
-        let deletions = &ctx.hard_state().deletions;
-        let ancestors = self.replica().conflict_state().ancestors();
-        let mut lineage = ancestors.chain([self.generation]);
-        let is_recorded = !deletions.is_empty() && lineage.any(|it| deletions.contains(&it));
-        is_recorded || self.has_deletion(checked, commit)
+        ctx.hard_state().deletions.contains(&self.generation) || self.has_deletion(checked, commit)
     }
 
-    /// Returns the node's record with the deletion of this generation. Its latest ancestors are
-    /// included, because a member may have missed a recovery too.
+    /// Returns the node's record with the deletion of this generation.
     pub(crate) fn own_deletion(&self, ctx: &Context) -> Deletions {
-        let mut generations: Vec<_> = self.replica().conflict_state().ancestors().collect();
-        generations.push(self.generation);
         let known = &ctx.hard_state().deletions;
-        known.with(self.epoch(), generations.into_iter().rev())
+        known.with(self.epoch(), self.generation)
     }
 
     // ---- Timers and invariants ----

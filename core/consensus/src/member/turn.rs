@@ -176,9 +176,15 @@ impl GroupMember {
             epoch: 0,
             created_at: WallTime::default(),
         };
+        // Safety: a deletion names only the origin, and must also end the copies of members that
+        // have missed this recovery.
+        let mut generation = genesis.generation();
+        if !mutant!(ctx.config, OriginNotInherited) {
+            generation = generation.with_origin(self.generation.origin());
+        }
         Err(Exit::Replace(Goal::Recover(Box::new(RecoveryStart {
             creator,
-            generation: genesis.generation(),
+            generation,
             // Start above every known position of the ancestor, so that terms and indexes only
             // increase.
             position: Position {

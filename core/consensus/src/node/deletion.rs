@@ -1,9 +1,9 @@
 //! Requests the deletion of a group, and records the deleted generations.
 //!
-//! A deletion is a log entry, so only a member that the voters admit can delete their data. The
-//! members erase their logs once the entry is committed. A member that has missed the entry can
-//! therefore learn of it only from the [record](Deletions) that the others retain, or from a
-//! tombstone that its driver has verified.
+//! Only a committed log entry deletes a group. A majority of the voters therefore erases its logs,
+//! and the generation never has a quorum again. A member that has missed the entry can learn of it
+//! only from the [record](Deletions) that the others retain, or from a tombstone that its driver
+//! has verified.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;

@@ -60,7 +60,7 @@ scripts! {
         with_entries_from_several_members
     }
     deletion {
-        a_member_that_has_missed_nine_deletions_needs_an_operator
+        a_deletion_ends_the_generations_before_a_recovery
         a_recovery_does_not_undo_a_deletion
         an_absent_member_learns_of_a_deletion
         only_a_committed_deletion_erases_data

@@ -43,6 +43,11 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "+ n3 PreCandidate of X",
     ),
     (
+        Mutant::OriginNotInherited,
+        "deletion/a_deletion_ends_the_generations_before_a_recovery",
+        "+ n3 Follower of X",
+    ),
+    (
         Mutant::DeletionLostInRecovery,
         "deletion/a_recovery_does_not_undo_a_deletion",
         "+ n2' Leader of Y",

@@ -39,9 +39,8 @@ pub enum Operation {
     /// Creates an empty group without a bootstrap quorum. See
     /// [`Admin::create`](crate::admin::Admin::create).
     Create,
-    /// Deletes the group on all nodes. Unlike [`delete`](crate::groups::GroupAdmin::delete), the
-    /// command needs no quorum of the voters. It waits until a quorum of the bootstrap peers has
-    /// stored a tombstone, which they forward to the members.
+    /// Deletes the group on all nodes, and waits until a quorum of the voters has committed that.
+    /// The members may be passive. See [`delete`](crate::groups::GroupAdmin::delete).
     Delete,
     /// Replaces the retention limits. See
     /// [`set_retention`](crate::groups::GroupAdmin::set_retention).
@@ -150,13 +149,6 @@ pub enum OperationRefused {
         "the node is not waiting to create the group; retry, or use a node that may vote and has a valid ticket"
     )]
     NotWaiting,
-    /// The bootstrap quorum failed after the deletion had begun. The node deletes its own data, and
-    /// the other members delete theirs when they learn of the deletion.
-    #[error(
-        "the deletion has begun and cannot be stopped, but no quorum of the bootstrap peers has \
-         confirmed it in time"
-    )]
-    Unconfirmed,
     /// The command requires the state machine, and the node is a
     /// [passive](crate::groups::MemberFlags::is_passive) member.
     #[error("the node is a passive member; use a node whose application has opened the group")]
@@ -173,11 +165,13 @@ pub enum OperationRefused {
     /// No quorum of the voters has committed the command in time.
     #[error("no quorum has committed the command in time; it may still take effect")]
     NotCommitted,
-    /// The deletion has no effect, because no quorum of the bootstrap peers replied within 20 s, or
-    /// because the group started a new generation in that time.
+    /// The command requires a quorum of the voters, and the node does not reach one.
     #[error(
-        "nothing was deleted, because no quorum of the bootstrap peers has replied in time, or the \
-         group has started a new generation"
+        "the group has no quorum; start its members, or if they are lost permanently, run \
+         `smalti group recover` first, or `smalti group create` if none is left"
     )]
-    NotDeleted,
+    NoQuorum,
+    /// The command would affect only one of two generations that are in conflict.
+    #[error("two generations of the group conflict; run `smalti group resolve` first")]
+    InConflict,
 }

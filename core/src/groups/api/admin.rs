@@ -400,9 +400,8 @@ impl GroupAdmin {
     /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
     /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
     /// member that is down does so when it returns. The handles of a collection are then empty, and
-    /// connected clients stop. Joining the group again creates an empty group. Without a quorum, an
-    /// operator can use
-    /// [`Operation::Delete`](crate::admin::Operation::Delete).
+    /// connected clients stop. Joining the group again creates an empty group. If a majority of
+    /// the voters is lost permanently, [`recover`](Self::recover) the group first.
     ///
     /// # Errors
     /// Fails without effect if the handle is read-only, or if this node lacks a required ticket.

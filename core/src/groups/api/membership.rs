@@ -143,8 +143,8 @@ impl LocalMember {
         in_time.ok_or_else(|| {
             uncertain(
                 ErrorKind::TimedOut,
-                "the deletion was not committed in time, and may still take effect; without a \
-                 quorum of the voters, run `smalti group delete`",
+                "the deletion was not committed in time, and may still take effect; it requires \
+                 a quorum of the voters",
             )
         })?;
         match self.stop_reason() {

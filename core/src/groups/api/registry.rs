@@ -34,7 +34,7 @@ use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
 use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
-use crate::groups::creation::{self, AfterDelete, Creation};
+use crate::groups::creation::{self, Creation};
 use crate::groups::status::GroupStatus;
 use crate::groups::supervisor::{self, Ending, MemberSettings, MemberSupervisor};
 use crate::groups::worker::inbox::Event;
@@ -357,6 +357,10 @@ impl Groups {
         self.supervision().supervisor.is_passive(&group)
     }
 
+    pub(in crate::groups) fn is_durable(&self, group: GroupId) -> bool {
+        self.members().get(&group).is_some_and(|it| it.is_durable)
+    }
+
     /// Returns the keys and the ticket gate of a group that this node has joined.
     pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
         self.members().get(&group).map(|it| it.keyring.clone())
@@ -439,32 +443,7 @@ impl Groups {
             return result;
         }
         if operation == Operation::Delete {
-            // Check this node's own ticket, because the members ignore a deletion from a node
-            // without a valid one.
-            let gate = self.keyring(group).and_then(|it| it.gate);
-            if !self.has_tickets(gate.as_ref(), self.0.local).await {
-                return Err(OperationRefused::NotAMember);
-            }
-            // The operator can send the command to any node. If this node has no data and is
-            // only waiting for the group, it must keep waiting after the deletion, like the other
-            // waiting nodes.
-            let after = match self.status_of(group) {
-                Some(it) if it.generation.is_some() || it.flags.is_suspended => {
-                    AfterDelete::Stop(it.generation)
-                }
-                _ => AfterDelete::KeepWaiting,
-            };
-            let stored = self.0.creation.delete(group, after);
-            let stored = self
-                .0
-                .tasks
-                .timeout(COMMAND_TIMEOUT, "delete group", stored)
-                .await;
-            return match stored {
-                Some(Ok(true)) => Ok(()),
-                Some(Ok(false)) => Err(OperationRefused::NotDeleted),
-                _ => Err(OperationRefused::Unconfirmed),
-            };
+            return self.delete(group).await;
         }
         match skips {
             Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {
@@ -472,6 +451,20 @@ impl Groups {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Commits the deletion of a group through this node's member, which may be passive.
+    async fn delete(&self, group: GroupId) -> Result<(), OperationRefused> {
+        let member = self.members().get(&group).and_then(|it| it.running.clone());
+        let mut member = Arc::unwrap_or_clone(member.ok_or(OperationRefused::NotAMember)?);
+        member.queue = member.queue.with_timeout(COMMAND_TIMEOUT);
+        member.delete(true).await.map_err(|error| {
+            if error.may_have_applied() {
+                OperationRefused::NotCommitted
+            } else {
+                OperationRefused::NotAMember
+            }
+        })
     }
 
     /// Validates an operation and forwards it to the group. For a skip, returns the generation and
@@ -490,10 +483,8 @@ impl Groups {
         let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
         let status = joined.status.get();
         let event = match operation {
-            Operation::Delete if supervisor.has_failed(&group) => {
-                return Err(OperationRefused::NotAMember);
-            }
-            Operation::Create | Operation::Delete => return Ok(None),
+            Operation::Create => return Ok(None),
+            Operation::Delete => return status.check_delete().map(|()| None),
             Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
                 return (!is_passive)
                     .then_some(None)

@@ -127,7 +127,7 @@ impl GroupDescriptor {
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {
-            membership.send_event(Event::RewriteRecord);
+            membership.send_event(Event::Input(smalti_consensus::Input::RewriteRecord));
         }
         Ok(())
     }

@@ -47,6 +47,11 @@ impl GroupAccess {
         }
     }
 
+    /// Returns whether this node is a client of an in-memory group.
+    pub(crate) fn is_client_of_in_memory_group(&self) -> bool {
+        matches!(&self.reads, ReadPath::Client(gateway) if gateway.is_in_memory())
+    }
+
     /// Requires a fast failover until the result is dropped. A member has no gateway.
     pub(crate) fn hold_gateway(&self) -> Option<GatewayHold> {
         match &self.reads {

@@ -338,6 +338,10 @@ impl Gateway {
         self.0.state.borrow().requires_tickets
     }
 
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.0.state.borrow().is_in_memory
+    }
+
     pub(crate) fn signature(&self) -> UniqueId {
         self.0.signature
     }

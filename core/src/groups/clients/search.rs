@@ -39,6 +39,7 @@ pub(super) enum SearchEvent {
 /// The properties that a new gateway has reported with its acceptance.
 pub(super) struct AttachedMember {
     pub(super) may_write: bool,
+    pub(super) is_durable: bool,
     pub(super) requires_tickets: bool,
 }
 
@@ -186,6 +187,7 @@ impl MemberSearch {
         };
         self.events.push_back(SearchEvent::Attached(AttachedMember {
             may_write: link.accepted.may_write,
+            is_durable: link.accepted.is_durable,
             requires_tickets: link.accepted.requires_tickets,
         }));
         self.gateway = Some(GatewayLink {

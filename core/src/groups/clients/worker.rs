@@ -68,6 +68,8 @@ pub(super) struct ClientState {
     /// The gateway and its status, while one serves the client.
     pub(super) gateway: Option<(PeerId, GatewayStatus)>,
     pub(super) requires_tickets: bool,
+    /// Whether the latest gateway has reported in-memory storage.
+    pub(super) is_in_memory: bool,
     /// The last failure of each member since the client was last served.
     pub(super) failures: BTreeMap<PeerId, FollowEnd>,
     /// Whether each member that the catalog lists is in `failures`.
@@ -297,8 +299,10 @@ impl ClientWorker {
     fn attach(&mut self, now: Instant, member: &AttachedMember) {
         self.machine.attach(now, member.may_write);
         self.published = None;
-        self.state
-            .send_modify(|state| state.requires_tickets = member.requires_tickets);
+        self.state.send_modify(|state| {
+            state.requires_tickets = member.requires_tickets;
+            state.is_in_memory = !member.is_durable;
+        });
     }
 
     fn receive(&mut self, now: Instant, message: GatewayMessage) {

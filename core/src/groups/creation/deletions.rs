@@ -1,4 +1,4 @@
-//! Checks the tickets of nodes that delete a group.
+//! Checks the tickets of nodes that report a deletion.
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::Deletions;

@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::links::{
     self, LinkRole, RegistrationLink, RegistrationLinkId, RegistrationMessage, Registrations,
 };
-use super::{AfterDelete, Creation, OutputSink, deletions, file, ranking};
+use super::{Creation, OutputSink, deletions, file, ranking};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
@@ -32,7 +32,6 @@ pub(crate) type DurableGroups = Option<(usize, Vec<(GroupId, String)>)>;
 pub(super) enum Event {
     Input(Input),
     Join(GroupId, Box<GroupSettings>, Option<Gate>, OutputSink),
-    Delete(GroupId, AfterDelete, oneshot::Sender<bool>),
     ListGroups(oneshot::Sender<DurableGroups>),
     Opened(Box<Link<Registrations>>, LinkRole),
     Message(
@@ -47,8 +46,6 @@ pub(super) enum Event {
 
 struct CreationGroup {
     worker: OutputSink,
-    /// Whether a pending deletion requires the worker to stop.
-    stops: bool,
     gate: Option<Gate>,
     /// Dropping the guard cancels the ticket check of the latest tombstones.
     checking: Option<DropGuard>,
@@ -62,8 +59,6 @@ pub(super) struct CreationHost {
     disk: Option<Arc<dyn Disk>>,
     creation: Creation,
     groups: BTreeMap<GroupId, CreationGroup>,
-    /// The callers that wait for a deletion, which can stop the group before it is confirmed.
-    deletions: Vec<(GroupId, oneshot::Sender<bool>)>,
     /// The callers that receive the durable groups at the end of the turn.
     listers: Vec<oneshot::Sender<DurableGroups>>,
     links: BTreeMap<(PeerId, LinkRole), RegistrationLink>,
@@ -92,7 +87,6 @@ impl CreationHost {
             disk,
             creation,
             groups: BTreeMap::new(),
-            deletions: Vec::new(),
             listers: Vec::new(),
             links: BTreeMap::new(),
             links_opened: 0,
@@ -196,14 +190,6 @@ impl CreationHost {
     }
 
     fn notify(&mut self, id: GroupId, output: GroupOutput) {
-        let is_committed = output == GroupOutput::DeleteCommitted;
-        let ends_deletion = is_committed || output == GroupOutput::DeleteAbandoned;
-        if ends_deletion {
-            for (_, done) in self.deletions.extract_if(.., |(of, _)| *of == id) {
-                // Sending fails only if the receiver is no longer interested.
-                let _ = done.send(is_committed);
-            }
-        }
         let Some(group) = self.groups.get_mut(&id) else {
             return;
         };
@@ -224,9 +210,6 @@ impl CreationHost {
             self.tasks.spawn("authorize deletion", async move {
                 cancel.run_until_cancelled(check).await;
             });
-            return;
-        }
-        if ends_deletion && !std::mem::take(&mut group.stops) {
             return;
         }
         (group.worker)(output);
@@ -272,23 +255,11 @@ impl driver::MachineHost for CreationHost {
             Event::Join(group, settings, gate, worker) => {
                 let joined = CreationGroup {
                     worker,
-                    stops: false,
                     gate,
                     checking: None,
                 };
                 self.groups.insert(group, joined);
                 Some(Input::Join(group, settings))
-            }
-            Event::Delete(group, after, done) => {
-                let joined = self.groups.get_mut(&group)?;
-                let generation = match after {
-                    AfterDelete::Stop(generation) => generation,
-                    AfterDelete::KeepWaiting => None,
-                };
-                joined.stops |= after != AfterDelete::KeepWaiting;
-                self.deletions.retain(|(_, it)| !it.is_closed());
-                self.deletions.push((group, done));
-                Some(Input::Group(group, GroupInput::ForceDelete(generation)))
             }
             Event::ListGroups(reply) => {
                 self.listers.push(reply);

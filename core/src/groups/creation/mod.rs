@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `host` | carries out the state machine's outputs |
 //! | `links` | the tasks that move messages between a link and the state machine |
-//! | `deletions` | checks the tickets of nodes that delete a group |
+//! | `deletions` | checks the tickets of nodes that report a deletion |
 //! | `file` | the registration table in the data directory |
 //! | `ranking` | ranks the nodes that act as bootstrap peers if a list is empty or has failed |
 
@@ -74,15 +74,6 @@ impl Setup {
             None => default,
         }
     }
-}
-
-/// The behaviour of this node once the deletion that it has requested is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AfterDelete {
-    /// The group stops on this node, which has this generation unless its data is damaged.
-    Stop(Option<smalti_consensus::Generation>),
-    /// The node continues to wait for the group, which can now be created again.
-    KeepWaiting,
 }
 
 /// The unreachable bootstrap peers, each with the instant at which it was last heard.
@@ -168,18 +159,6 @@ impl Creation {
 
     pub(super) fn leave(&self, group: GroupId) {
         self.input(Input::Leave(group));
-    }
-
-    /// Deletes a group without a quorum of its voters. The receiver yields `true` once a quorum of
-    /// the bootstrap peers has stored the tombstone, and `false` if the node has sent none.
-    pub(super) fn delete(
-        &self,
-        group: GroupId,
-        after: AfterDelete,
-    ) -> oneshot::ReplyReceiver<bool> {
-        let (done, receiver) = oneshot::channel();
-        self.push(Event::Delete(group, after, done));
-        receiver
     }
 
     pub(super) fn unreachable(&self) -> Vec<(String, Instant)> {

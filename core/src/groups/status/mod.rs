@@ -255,6 +255,19 @@ impl GroupStatus {
         is_missing.then_some(()).ok_or(OperationRefused::NotMissing)
     }
 
+    /// Checks that this member can commit a deletion of the whole group.
+    pub(in crate::groups) const fn check_delete(&self) -> Result<(), OperationRefused> {
+        if self.stopped.is_some() {
+            Err(OperationRefused::NotAMember)
+        } else if self.generation.is_none() || self.quorum_lost.is_some() {
+            Err(OperationRefused::NoQuorum)
+        } else if self.conflict.is_some() {
+            Err(OperationRefused::InConflict)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Checks that this node can resolve its conflict in favor of `keep`.
     pub(in crate::groups) fn check_resolve(
         &self,

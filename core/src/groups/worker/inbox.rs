@@ -67,8 +67,6 @@ pub(in crate::groups) enum Event {
     Descriptor(Bytes),
     /// Stops the member gracefully.
     ShutDown,
-    /// Ends a member that should store only the record of a deletion, even if that is damaged.
-    RewriteRecord,
 }
 
 /// An event of the stream of a client whose gateway is this member.

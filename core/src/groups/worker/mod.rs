@@ -385,9 +385,8 @@ impl GroupWorker {
             Event::Creation(GroupOutput::Confirm(generation)) => Input::Confirm(generation),
             Event::Creation(GroupOutput::Deleted(deletions)) => Input::Deleted(deletions),
             // The host of group creation verifies tombstones itself.
-            Event::Creation(GroupOutput::Tombstones(_) | GroupOutput::DeleteAbandoned) => return,
+            Event::Creation(GroupOutput::Tombstones(_)) => return,
             Event::Creation(GroupOutput::Waiting(reason)) => return self.wait.reported = reason,
-            Event::Creation(GroupOutput::DeleteCommitted) => Input::ForceDelete,
             Event::Delete(timeout) => Input::DeleteBy(now + timeout),
             Event::Usage(usage) => {
                 let join_only = !usage.may_create || self.published.flags.is_suspended;
@@ -402,8 +401,6 @@ impl GroupWorker {
                 return;
             }
             Event::ShutDown => Input::ShutDownBy(now + self.parts.departure_window),
-            Event::RewriteRecord if self.parts.machine.status().generation.is_some() => return,
-            Event::RewriteRecord => Input::ForceDelete,
             Event::TransferLeadership(target, reply) => {
                 if !self.transfers.request(target, reply) {
                     return;

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use smalti::admin::Operation;
 use smalti::groups::{Cursor, Generation};
 use smalti::{GroupId, PeerId};
+use smalti_core::internal::OperationRefused;
 
 use super::log::{self, RetentionChange};
 use crate::observer::{Group, Report};
@@ -106,17 +107,16 @@ impl Plan {
                 let peer = candidate(group)?;
                 let effect = format!(
                     "peer {} creates group {name} EMPTY.\n\
-                     If the group still exists on nodes that are unreachable now, the two generations conflict when they meet.",
+                     This deletes no data. If the old members return, their data can replace the empty group, or the two generations conflict.",
                     peer.short()
                 );
                 (vec![peer], Operation::Create, effect)
             }
             Action::Delete => {
-                let running = group.members.iter().filter(|it| it.role != "stopped");
-                let voter = running
-                    .map(|it| it.peer)
-                    .find(|it| group.voters.contains(it));
-                let peer = voter.map_or_else(|| candidate(group), Ok)?;
+                if group.members.iter().any(|it| it.conflict.is_some()) {
+                    return Err(OperationRefused::InConflict.to_string());
+                }
+                let peer = leader(group).map_err(|_| OperationRefused::NoQuorum.to_string())?;
                 let effect = format!(
                     "group {name} and ALL OF ITS DATA are deleted on every node. This cannot be undone."
                 );
@@ -530,6 +530,7 @@ mod tests {
         for (has_quorum, action, expected) in [
             (true, Action::Recover, "group prices has its quorum"),
             (false, Action::Transfer, "group prices has no leader"),
+            (false, Action::Delete, "the group has no quorum"),
             (false, remove("03"), "group prices has no leader"),
             (true, remove("04"), "no voter of group prices matches '04'"),
             (true, remove(""), "no voter of group prices matches ''"),

@@ -267,14 +267,14 @@ fn a_member_refuses_to_skip_an_entry_that_it_has_not_reached() {
 }
 
 #[test]
-fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
+fn create_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
     for seed in 0..2 {
-        let is_deleted = Rc::new(Cell::new(false));
+        let is_replaced = Rc::new(Cell::new(false));
         let mut simulation = Simulation::new(seed);
         for name in ["a", "b", "c"] {
-            let is_deleted = is_deleted.clone();
+            let is_replaced = is_replaced.clone();
             simulation = simulation.host_with(name, closed, move |network| {
-                let is_deleted = is_deleted.clone();
+                let is_replaced = is_replaced.clone();
                 async move {
                     add_ticket(&network)?;
                     sleep(secs(90)).await;
@@ -285,7 +285,7 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                         .await?;
                     assert!(timeout(secs(200), map.when().online()).await.is_err());
                     map.when().online().await?;
-                    assert!(is_deleted.get());
+                    assert!(is_replaced.get());
                     assert_eq!(map.get(&0), None);
                     map.insert(1, 2).await?;
                     // The other members need this node for their quorum.
@@ -306,15 +306,15 @@ fn delete_frees_a_group_that_a_departed_node_without_a_ticket_has_created() {
                 Ok(())
             })
             .host_with("operator", closed, move |network| {
-                let is_deleted = is_deleted.clone();
+                let is_replaced = is_replaced.clone();
                 async move {
                     add_ticket(&network)?;
                     sleep(secs(300)).await;
                     let credentials = durable().credentials("prices", group_of(&network, b).await);
-                    is_deleted.set(true);
+                    is_replaced.set(true);
                     Ok(network
                         .admin()
-                        .operate(b, credentials, Operation::Delete)
+                        .operate(b, credentials, Operation::Create)
                         .await?)
                 }
             })

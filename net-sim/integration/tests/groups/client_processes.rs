@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use smalti_core::Network;
-use smalti_core::groups::Gateway;
+use smalti_core::collections::CollectionConfig;
+use smalti_core::groups::{Gateway, Storage};
 use smalti_core::leases::Leases;
 use smalti_sim::{AppResult, Control, Simulation, sleep};
 
@@ -19,7 +20,8 @@ const FORMED: Duration = Duration::from_secs(20);
 type LockClient = Leases<u8, (), Gateway>;
 
 async fn server(network: Network) -> AppResult {
-    let builder = Leases::<u8>::builder(&network, "locks");
+    let durable = CollectionConfig::default().with_storage(Storage::Durable);
+    let builder = Leases::<u8>::builder(&network, "locks").with_config(durable);
     let _locks = builder.online_writer().await?;
     std::future::pending().await
 }
@@ -29,7 +31,9 @@ fn cluster() -> Simulation {
         .with_production_settings()
         .without_tokio_timers()
         .duration(1_000 * SECOND);
-    let add = |simulation: Simulation, name| simulation.service(name, server);
+    let add = |simulation: Simulation, name| {
+        simulation.service_with(name, |it| it.with_data_dir("data"), server)
+    };
     SERVERS.into_iter().fold(simulation, add)
 }
 

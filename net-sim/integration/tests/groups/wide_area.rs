@@ -25,10 +25,14 @@ fn run(rtt_ms: u64, kbit: u64, test: impl AsyncFn(&Control, [Network; 3]) -> App
         .without_tokio_timers();
     for host in HOSTS {
         let nodes = nodes.clone();
-        simulation = simulation.service(host, move |node| {
-            nodes.borrow_mut().insert(host, node);
-            std::future::pending()
-        });
+        simulation = simulation.service_with(
+            host,
+            |it| it.with_data_dir("data"),
+            move |node| {
+                nodes.borrow_mut().insert(host, node);
+                std::future::pending()
+            },
+        );
     }
     // The test runs on a host, because a script cannot use the timers of a node.
     let shared = Rc::new(OnceCell::new());
@@ -242,7 +246,9 @@ fn a_distant_client_reads_about_as_fast_as_a_replica() {
 #[test]
 fn a_client_retains_its_lease_if_the_path_slows_down_during_a_large_read() {
     run(100, 200_000, async |control, [a, b, _]| {
-        let builder = |node| Leases::<u32, String>::builder(node, "leases");
+        let durable =
+            || CollectionConfig::default().with_storage(smalti_core::groups::Storage::Durable);
+        let builder = |node| Leases::<u32, String>::builder(node, "leases").with_config(durable());
         let source = builder(&b).online_writer().await?;
         let mut held = Vec::new();
         for key in 1..=300 {

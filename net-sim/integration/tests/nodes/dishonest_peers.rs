@@ -190,6 +190,7 @@ fn honest(step: Step, binding: ChannelBinding) -> Bytes {
                 SessionKind::Client => encoded(&Ok::<_, GatewayRefusal>(GatewayAccepted {
                     proof,
                     may_write: true,
+                    is_durable: false,
                     requires_tickets: false,
                 })),
             }

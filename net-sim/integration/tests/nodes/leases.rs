@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
+use smalti_core::ErrorKind;
+use smalti_core::collections::CollectionConfig;
 use smalti_core::collections::MapChange::{Inserted, Removed};
+use smalti_core::groups::Storage;
 use smalti_core::leases::Leases;
 use smalti_sim::Simulation;
 
@@ -82,19 +85,50 @@ fn lease_is_not_held_after_a_shutdown() {
 }
 
 #[test]
+fn a_client_lists_in_memory_leases_but_cannot_acquire_them() {
+    let simulation = Simulation::new(0)
+        .service("member", |network| async move {
+            let locks = Leases::<u8>::builder(&network, LOCKS).writer().await?;
+            let _held = locks.lock(1).await?;
+            std::future::pending().await
+        })
+        .host("client", |network| async move {
+            // The client's own setting does not count.
+            let durable = CollectionConfig::default().with_storage(Storage::Durable);
+            let builder = Leases::<u8>::builder(&network, LOCKS).with_config(durable);
+            let locks = builder.client().await?;
+            for error in [locks.lock(2).await.err(), locks.try_lock(2).await.err()] {
+                assert_eq!(
+                    error.map(|it| it.kind()),
+                    Some(ErrorKind::FailedPrecondition)
+                );
+            }
+            assert_eq!(locks.range(.., 9).await?.result, [(1, ())]);
+            Ok(())
+        });
+    simulation.run().unwrap();
+}
+
+#[test]
 fn changes_report_each_holder_and_each_new_value() {
     let simulation = Simulation::new(0)
-        .host("observer", |network| async move {
-            let shards = Leases::<u8, u32>::builder(&network, LOCKS).writer().await?;
-            let mut changes = shards.watch(None);
-            let mut received = Vec::new();
-            while received.len() < 4 {
-                received.extend(changes.next().await.ok_or("stopped")??.changes);
-            }
-            let expected = [Inserted(7, 1), Inserted(7, 2), Inserted(7, 3), Removed(7)];
-            assert_eq!(received, expected);
-            Ok(())
-        })
+        .host_with(
+            "observer",
+            |it| it.with_data_dir("data"),
+            |network| async move {
+                let durable = CollectionConfig::default().with_storage(Storage::Durable);
+                let builder = Leases::<u8, u32>::builder(&network, LOCKS).with_config(durable);
+                let shards = builder.writer().await?;
+                let mut changes = shards.watch(None);
+                let mut received = Vec::new();
+                while received.len() < 4 {
+                    received.extend(changes.next().await.ok_or("stopped")??.changes);
+                }
+                let expected = [Inserted(7, 1), Inserted(7, 2), Inserted(7, 3), Removed(7)];
+                assert_eq!(received, expected);
+                Ok(())
+            },
+        )
         .host("holder", |network| async move {
             let shards = Leases::<u8, u32>::builder(&network, LOCKS).client().await?;
             let first = shards.acquire(7, 1).await?;

@@ -11,7 +11,7 @@ use smalti_base::time::WallTime;
 use smalti_base::unique_id;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::declare::FunctionDef;
-use smalti_core::groups::{GroupCredentials, WriteKey};
+use smalti_core::groups::{GroupCredentials, Storage, WriteKey};
 use smalti_core::internal::{Access, OperationRefused};
 use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
@@ -170,7 +170,7 @@ async fn server(network: Network, shared: ObservationsHandle) -> AppResult {
     let journal = journal.online_writer().await?;
     journal.append(0).await?;
     let _locks = Leases::<u8>::builder(&network, LOCKS)
-        .with_config(config())
+        .with_config(config().with_storage(Storage::Durable))
         .online_writer()
         .await?;
     let _pay = Pay::handler(&network).serve(async |amount, _| Ok(amount))?;
@@ -363,7 +363,12 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
     let nodes = ["server", "replica"].map(|name| simulation.peer_id(name));
     let of_server = shared.clone();
     let of_party = shared.clone();
-    let with_operator = move |builder| closed(builder).with_relaying().with_operators([operator]);
+    let with_operator = move |builder| {
+        closed(builder)
+            .with_data_dir("data")
+            .with_relaying()
+            .with_operators([operator])
+    };
     let with_secret = move |builder| {
         if party.has_secret {
             closed(builder)

@@ -12,12 +12,6 @@ use crate::api::world::Credential;
 /// The time after which the key of a failed holder passes on, which is 1.25 times the longest TTL.
 const EXPIRY: Duration = Duration::from_millis(12_500);
 
-/// The remark on two holders between whose acquisitions the set had no writer.
-pub(in crate::api) const WITHOUT_WRITER: &str = ", after a time without a writer";
-
-pub(in crate::api) const PENDING_TOKEN: &str =
-    "the fencing token of a request that has waited for an earlier holder is not higher";
-
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestRecord {
     pub(super) call: CallIndex,
@@ -100,6 +94,12 @@ impl Journal {
                 describe(hold)
             ));
         }
+        if self.handle_of(call).role == HandleRole::Client && !self.setup.is_durable {
+            return Err(format!(
+                "a client acquires an in-memory lease: {}",
+                describe(hold)
+            ));
+        }
         let mut excuse = None;
         for earlier in self
             .rivals(hold.request)
@@ -120,28 +120,17 @@ impl Journal {
                     self.excuse_split_brain(period),
                 )
             } else if earlier.token >= hold.token {
-                let violation = if call.period.from < earlier.granted {
-                    PENDING_TOKEN
-                } else {
-                    "the fencing token of a later holder of one key is not higher"
-                };
-                (violation, self.excuse_loss(period))
+                (
+                    "the fencing token of a later holder of one key is not higher",
+                    self.excuse_loss(period),
+                )
             } else {
                 continue;
             };
             // A deletion ends all leases, which a client learns only a little later.
             let mut deletions = self.effective_calls(Method::Delete, period);
             if deletions.all(|deletion| self.is_unauthorized(deletion)) {
-                let gap = if self.has_writer(earlier.granted.until(hold.granted)) {
-                    ""
-                } else {
-                    WITHOUT_WRITER
-                };
-                let violation = format!(
-                    "{violation}{gap}: {}; {}",
-                    describe(earlier),
-                    describe(hold)
-                );
+                let violation = format!("{violation}: {}; {}", describe(earlier), describe(hold));
                 excuse = Some(permitted.ok_or(violation)?);
             }
         }

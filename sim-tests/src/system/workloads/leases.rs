@@ -1,5 +1,5 @@
 //! Servers and a client take turns holding one lock. Each server also holds a key that shows its
-//! presence.
+//! presence. The client is refused if the leases are in memory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use smalti_core::leases::{Lease, Leases};
-use smalti_core::{Network, select};
+use smalti_core::{ErrorKind, Network, select};
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, sleep, timeout, wait_for_phase,
 };
@@ -166,7 +166,11 @@ impl LeaseWorkload {
         count: u32,
     ) -> Result<Vec<u32>, Box<dyn std::error::Error + Send + Sync>> {
         self.turns.take();
-        let servers = self.run.writers(control);
+        let servers = if self.run.setup.is_durable() {
+            self.run.writers(control)
+        } else {
+            control.deployment(SERVERS).replicas()
+        };
         let turns = || {
             let turns = self.turns.borrow();
             let turns = servers
@@ -200,6 +204,16 @@ impl Workload for LeaseWorkload {
             if !is_server(&replica) {
                 let connect = async || builder().client().await;
                 let leases = self.run.client(&replica).connect(connect).await?;
+                if !setup.is_durable() {
+                    let error = leases
+                        .lock(LOCK)
+                        .await
+                        .expect_err("the leases are in memory");
+                    if error.kind() != ErrorKind::FailedPrecondition {
+                        return Err(error.into());
+                    }
+                    return std::future::pending().await;
+                }
                 return self
                     .take_turns(&replica, async || leases.lock(LOCK).await)
                     .await;

@@ -116,10 +116,33 @@ impl FromStr for Position {
 /// The id of one history of a group, which starts when the group is created or recovered.
 ///
 /// The id is a digest of the event that started the generation. It includes 32 random bytes, so the
-/// logs of two generations are never mistaken for each other.
+/// logs of two generations are never mistaken for each other. The last 8 bytes are the *origin*,
+/// which a recovery copies from the previous generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub Digest);
+
+/// Identifies a created generation together with all generations that were recovered from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Origin([u8; ORIGIN_LEN]);
+
+const ORIGIN_LEN: usize = 8;
+
+impl Generation {
+    pub(crate) fn origin(self) -> Origin {
+        let bytes = self.0.as_bytes().last_chunk();
+        Origin(*bytes.expect("a digest is longer than an origin"))
+    }
+
+    /// Returns this id with its origin replaced.
+    pub(crate) fn with_origin(self, origin: Origin) -> Self {
+        let mut bytes = *self.0.as_bytes();
+        let start = bytes.len() - ORIGIN_LEN;
+        bytes[start..].copy_from_slice(&origin.0);
+        Self(Digest::from_bytes(bytes))
+    }
+}
 
 impl fmt::Display for Generation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

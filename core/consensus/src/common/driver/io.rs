@@ -59,9 +59,9 @@ pub enum Input {
     /// Requests that the leader append the deletion of the group, and repeats the request until
     /// this deadline. The member stops once the deletion is committed.
     DeleteBy(Instant),
-    /// An operator has deleted the group through this node, without a quorum of its voters. The
-    /// member erases its state and stops.
-    ForceDelete,
+    /// The store holds only the record of a deletion. A node without a generation writes that
+    /// record again, which repairs any damage to it, and stops.
+    RewriteRecord,
     /// Submits a command, which is applied exactly once.
     Execute(CallId, Bytes),
     /// Submits several commands, each of which is applied exactly once. Their calls are numbered

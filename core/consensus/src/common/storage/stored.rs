@@ -26,9 +26,9 @@ use crate::keys::PublicKey;
 use crate::{
     Ancestor, Batch, BatchDigests, Claim, CommandKind, Commands, CommandsBuilder, Configuration,
     Deletions, Entry, EventBatch, EventDigest, EventEpoch, EventLimits, Generation, Genesis, Index,
-    LastWrite, LeadershipPreference, LogTime, Member, NodeName, Payload, Position, Registration,
-    Retention, Rules, Run, Runs, Seal, Sequence, SessionId, SessionOwner, Storage, Summary, Term,
-    Unconfirmed, Version, VoterChange, Winner,
+    LastWrite, LeadershipPreference, LogTime, Member, NodeName, Origin, Payload, Position,
+    Registration, Retention, Rules, Run, Runs, Seal, Sequence, SessionId, SessionOwner, Storage,
+    Summary, Term, Unconfirmed, Version, VoterChange, Winner,
 };
 
 /// A type that is stored as a record.
@@ -226,7 +226,7 @@ records! {
         deletions: Deletions,
     }
     struct Runs(ids: [u64; 8])
-    struct Deletions(generations: [Option<(u32, Generation)>; 8])
+    struct Deletions(origins: [Option<(u32, Origin)>; 32])
     struct Seal { summary: Summary, commands: u64, into: Generation, at: Position }
     struct Summary {
         generation: Generation,
@@ -314,7 +314,7 @@ macro_rules! scalars {
 
 scalars! { bool, u8, u16, u32, u64, Range<u64>, Bytes, String, Duration, WallTime }
 scalars! { Digest, GroupId, Incarnation, PeerId, Signature, UniqueId }
-scalars! { EventDigest, EventEpoch, Generation, Index, NodeName, Sequence, SessionId, Term }
+scalars! { EventDigest, EventEpoch, Generation, Index, NodeName, Origin, Sequence, SessionId, Term }
 
 impl<T: Stored> Stored for Box<T> {
     type Record = Box<T::Record>;

@@ -9,6 +9,7 @@ mod deletion;
 mod fallback;
 mod leaving;
 mod names;
+mod revival;
 mod voters;
 
 use crate::models::search::{Model, Report, Step, search};

@@ -1,131 +1,120 @@
-//! Only the voters or an operator can delete a group.
+//! Only a committed log entry deletes a group.
 
 use futures_util::future::join_all;
-use smalti_core::ErrorKind;
+use smalti_base::Mutant;
 use smalti_core::admin::Operation;
 use smalti_core::groups::Stopped;
+use smalti_core::internal::OperationRefused;
 use smalti_core::tickets::{Ticket, TicketValidator};
+use smalti_core::{Error, ErrorKind};
 
-use super::{AnyTicket, HOSTS, Numbers, SHOP, Shop, ShopSetup, durable, run};
+use super::{AnyTicket, Numbers, NumbersWriter, SHOP, Shop, ShopSetup, durable, run};
 
-/// Sends the operator's command to `member`, from a node that has not opened the collection.
-async fn force_delete(shop: &Shop, member: &str, name: &str) {
-    let credentials = durable().credentials(name, shop.group(member, name).unwrap().group);
-    let operator = shop.node("shop-2");
+/// The node that sends the admin commands. It never opens the map.
+const OPERATOR: &str = "shop-2";
+const MEMBERS: [&str; 3] = ["shop-0", "shop-3", "shop-4"];
+const FIVE: ShopSetup = ShopSetup {
+    replicas: 5,
+    ..SHOP
+};
+
+/// Sends an admin command for the map `tenant` to `member`.
+async fn operate(shop: &Shop, member: &str, operation: Operation) -> Result<(), Error> {
+    let credentials = durable().credentials("tenant", shop.group(member, "tenant").unwrap().group);
+    let operator = shop.node(OPERATOR);
     let member = shop.node(member).local().id();
-    let delete = async move {
+    let command = async move {
         operator
             .admin()
-            .operate(member, &credentials, Operation::Delete)
+            .operate(member, &credentials, operation)
             .await
     };
-    shop.on("shop-2", delete).await.unwrap();
+    shop.on(OPERATOR, command).await
+}
+
+/// Opens the map on its three members, and writes one key.
+async fn open_tenant(shop: &Shop) -> Vec<NumbersWriter> {
+    let maps = join_all(MEMBERS.map(|host| shop.open(host, "tenant", durable()))).await;
+    maps[0].insert(1, 1).await.unwrap();
+    shop.sleep(5).await;
+    maps
 }
 
 #[test]
-fn only_an_operator_can_delete_a_collection_without_a_quorum() {
-    run(
-        ShopSetup {
-            replicas: 5,
-            ..SHOP
-        },
-        async |shop| {
-            let members = ["shop-0", "shop-3", "shop-4"];
-            let maps = join_all(members.map(|host| shop.open(host, "tenant", durable()))).await;
-            maps[0].insert(1, 1).await.unwrap();
-            shop.sleep(5).await;
-            shop.pods.kill(["shop-3", "shop-4"]);
-            shop.sleep(10).await;
-            let error = shop.delete("shop-0", &maps[0]).await.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::TimedOut);
-            assert!(error.may_have_applied());
-            assert_eq!(maps[0].len(), 1);
+fn a_deletion_without_a_quorum_requires_a_recovery() {
+    run(FIVE, async |shop| {
+        let maps = open_tenant(shop).await;
+        shop.pods.kill(["shop-3", "shop-4"]);
+        shop.sleep(10).await;
+        let error = shop.delete("shop-0", &maps[0]).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::TimedOut);
+        assert!(error.may_have_applied());
+        let refused = operate(shop, "shop-0", Operation::Delete).await;
+        assert_eq!(refused, Err(OperationRefused::NoQuorum.into()));
+        assert_eq!(maps[0].len(), 1);
 
-            force_delete(shop, "shop-0", "tenant").await;
-            shop.sleep(1).await;
-            assert_eq!(maps[0].status().stopped, Some(Stopped::Deleted));
+        operate(shop, "shop-0", Operation::Recover).await.unwrap();
+        maps[0].online().await.unwrap();
+        operate(shop, "shop-0", Operation::Delete).await.unwrap();
+        assert_eq!(maps[0].status().stopped, Some(Stopped::Deleted));
 
-            // The other two members form a quorum, but must not revive the data.
-            shop.pods.start(["shop-3", "shop-4"]);
-            shop.sleep(10).await;
-            assert!(shop.open("shop-3", "tenant", durable()).await.is_empty());
-        },
-    );
+        // The other two members have missed the recovery, but have a copy of the same origin.
+        shop.pods.start(["shop-3", "shop-4"]);
+        shop.sleep(10).await;
+        assert!(shop.open("shop-3", "tenant", durable()).await.is_empty());
+    });
 }
 
 #[test]
-fn a_deletion_that_fails_for_lack_of_bootstrap_peers_has_no_later_effect() {
-    run(
-        ShopSetup {
-            replicas: 4,
-            ..SHOP
-        },
-        async |shop| {
-            let maps = join_all(HOSTS.map(|host| shop.open(host, "tenant", durable()))).await;
-            maps[0].insert(1, 1).await.unwrap();
-            shop.sleep(5).await;
-            shop.pods.kill(["shop-1", "shop-2"]);
-
-            let group = shop.group("shop-0", "tenant").unwrap().group;
-            let credentials = durable().credentials("tenant", group);
-            let operator = shop.node("shop-3");
-            let member = shop.node("shop-0").local().id();
-            let delete = async move {
-                let admin = operator.admin();
-                admin.operate(member, &credentials, Operation::Delete).await
-            };
-            let error = shop.on("shop-3", delete).await.unwrap_err();
-            assert!(error.to_string().contains("nothing was deleted"), "{error}");
-
-            shop.pods.start(["shop-1", "shop-2"]);
-            shop.sleep(10).await;
-            let returned = shop.open("shop-1", "tenant", durable()).await;
-            maps[0].insert(2, 2).await.unwrap();
-            shop.sleep(10).await;
-            assert_eq!((maps[0].len(), returned.len()), (2, 2));
-        },
-    );
-}
-
-#[test]
-fn a_writer_without_a_ticket_cannot_make_a_later_node_replace_the_collection() {
-    run(
-        ShopSetup {
-            replicas: 7,
-            ..SHOP
-        },
-        async |shop| {
-            let config = || durable().require_ticket(AnyTicket);
-            let members = ["shop-3", "shop-4", "shop-5"];
-            members
-                .iter()
-                .chain(&HOSTS[1..])
-                .for_each(|host| shop.add_ticket(host));
-            let maps = join_all(members.map(|host| shop.open(host, "accounts", config()))).await;
-            maps[0].insert(1, 1).await.unwrap();
-
-            // This node has the keys but no ticket, and opens the map without `require_ticket`.
-            let intruder = shop.node("shop-6");
-            let builder = Numbers::builder(&intruder, "accounts").with_config(durable());
-            let _waiting = builder.writer().await.unwrap();
-            shop.sleep(5).await;
-            force_delete(shop, "shop-6", "accounts").await;
-            shop.pods.stop("shop-6").await;
-
-            shop.control.partition("shop-1", members);
-            let late = shop.node("shop-1");
-            let late = Numbers::builder(&late, "accounts")
-                .with_config(config())
-                .writer()
-                .await
-                .unwrap();
-            shop.sleep(20).await;
-            assert_eq!(late.status().generation, None);
+fn a_member_that_has_missed_nine_deletions_and_recoveries_rejoins() {
+    run(FIVE, async |shop| {
+        let mut map = open_tenant(shop).await.remove(0);
+        shop.pods.kill(["shop-4"]);
+        for _ in 0..9 {
+            shop.delete("shop-0", &map).await.unwrap();
+            map = shop.open("shop-0", "tenant", durable()).await;
+            let others = ["shop-1", "shop-3"];
+            join_all(others.map(|host| shop.open(host, "tenant", durable()))).await;
+            shop.control.partition("shop-0", others);
+            shop.control
+                .wait_until(|| map.status().quorum_lost.is_some())
+                .await;
+            operate(shop, "shop-0", Operation::Recover).await.unwrap();
+            map.online().await.unwrap();
             shop.control.repair_all();
-            late.online().await.unwrap();
-            assert!(maps.iter().chain([&late]).all(|map| map.len() == 1));
-        },
-    );
+            shop.sleep(20).await;
+        }
+        map.insert(2, 2).await.unwrap();
+        shop.pods.start(["shop-4"]);
+        shop.sleep(10).await;
+        let returned = shop.open("shop-4", "tenant", durable()).await;
+        assert_eq!((returned.get(&1), returned.get(&2)), (None, Some(2)));
+    });
+}
+
+#[test]
+fn a_client_without_a_gateway_learns_of_the_deletion_from_its_next_one() {
+    async fn reopens(shop: &Shop) -> Result<Option<u32>, Error> {
+        let map = shop.open("shop-0", "tenant", durable()).await;
+        let node = shop.node("shop-4");
+        let connect = async move { Numbers::builder(&node, "tenant").client().await };
+        let client = shop.on("shop-4", connect).await.unwrap();
+        shop.control
+            .partition("shop-4", ["shop-0", "shop-1", "shop-2", "shop-3"]);
+        shop.sleep(15).await;
+        shop.delete("shop-0", &map).await.unwrap();
+        let _next = shop.open("shop-0", "tenant", durable()).await;
+        shop.control.repair_all();
+        shop.on("shop-4", async move { Ok(client.get(&1).await?) })
+            .await
+    }
+    run(FIVE, async |shop| {
+        let error = reopens(shop).await.unwrap_err();
+        assert!(error.to_string().contains("deleted"), "{error}");
+        Mutant::enable_on_thread(Some(Mutant::ClientMissesDeletion));
+        assert_eq!(reopens(shop).await, Ok(None));
+        Mutant::enable_on_thread(None);
+    });
 }
 
 #[test]

@@ -123,7 +123,7 @@ pub(crate) async fn run(
     let map = Table::builder(network, "map").with_config(durable().require_ticket(validator()));
     let map = map.online_writer().await?;
     let cache = Table::builder(network, "cache").online_writer().await?;
-    let leases = Leases::<u64, Bytes>::builder(network, "leases");
+    let leases = Leases::<u64, Bytes>::builder(network, "leases").with_config(durable());
     let leases = leases.online_writer().await?;
     let _handler = Echo::handler(network).serve(|value, _| async move { Ok(value) })?;
     let (producer, mut consumer) = open_stream(network)?;

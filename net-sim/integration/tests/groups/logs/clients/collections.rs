@@ -386,6 +386,7 @@ fn members_and_clients_have_the_same_operations_on_ranges() {
         }
 
         let _services = Leases::<String, u64>::builder(&member, "services")
+            .with_config(durable())
             .online_writer()
             .await?;
         let services = Leases::<String, u64>::builder(&node, "services")

@@ -103,6 +103,7 @@ fn a_worker_ignores_a_claimed_offset_once_its_log_is_created_again() {
 async fn open_locks(cluster: &LogCluster) -> [Leases<u8>; 3] {
     let open = async |node: Network| {
         let locks = Leases::builder(&node, "locks")
+            .with_config(durable())
             .online_writer()
             .await
             .expect("the settings are valid");
