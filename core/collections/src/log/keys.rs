@@ -15,13 +15,17 @@ pub const KEY_LEN_MAX: usize = 256;
 
 /// The key of a message, which dereferences to its bytes.
 ///
-/// A key is displayed as a string if it is printable UTF-8, and with escaped bytes otherwise.
+/// A key is displayed as a string if it is printable UTF-8 without a backslash, and with escaped
+/// bytes otherwise. Different keys are therefore displayed differently.
 ///
 /// # Examples
 /// ```
 /// # mod smalti { pub use smalti_collections::log as logs; }
 /// let key = smalti::logs::MessageKey::new(b"order 17");
 /// assert_eq!((&*key, &*key.to_string()), (&b"order 17"[..], "order 17"));
+///
+/// let shown = |key: &[u8]| smalti::logs::MessageKey::new(key).to_string();
+/// assert_eq!([shown(b"\xff"), shown(br"\xff")], [r"\xff", r"\\xff"]);
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MessageKey(Bytes);
@@ -45,7 +49,9 @@ impl Deref for MessageKey {
 impl fmt::Display for MessageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match str::from_utf8(self) {
-            Ok(text) if smalti_base::text::escape(text) == text => f.write_str(text),
+            Ok(text) if !text.contains('\\') && smalti_base::text::escape(text) == text => {
+                f.write_str(text)
+            }
             _ => self.escape_ascii().fmt(f),
         }
     }
