@@ -134,7 +134,7 @@ classify! {
 
     type BackupError {
         Self::NotAMember | Self::HasMessages => FailedPrecondition,
-        Self::NotABackup | Self::Corrupt => InvalidInput,
+        Self::NotABackup | Self::Corrupt | Self::Void => InvalidInput,
         Self::Io(_) => Io,
         Self::DiskFull(_) => LimitExceeded,
         Self::Unavailable(_) | Self::Interrupted | Self::Unknown => Unavailable,

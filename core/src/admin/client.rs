@@ -11,7 +11,7 @@ use super::protocol::{
 };
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
-use crate::groups::{Backup, BackupInfo, GroupCredentials, Groups, Operation};
+use crate::groups::{Backup, BackupError, BackupInfo, GroupCredentials, Groups, Operation};
 use crate::tickets::Gate;
 
 /// The client's side of one request for a group.
@@ -72,8 +72,21 @@ impl<'a> AdminClient<'a> {
             }
             Ok::<_, OperationError>(())
         };
-        let copy = async { Ok(Backup::read_start(reader).await?.copy_to(out).await?) };
-        Ok(try_join(receive, copy).await?.1)
+        // Safety: a failure of the peer must not cancel the copy, which would leave half a record
+        // in `out`. The copy reaches the end of the pipe instead, and marks the backup as void.
+        let mut failure = None;
+        let receive = async {
+            failure = receive.await.err();
+            std::future::pending().await
+        };
+        let copied = crate::select! {
+            copied = async { Backup::read_start(reader).await?.copy_to(out).await } => copied,
+            never = receive => never,
+        };
+        copied.map_err(|error| match error {
+            BackupError::Io(_) => error.into(),
+            _ => failure.unwrap_or_else(|| error.into()),
+        })
     }
 
     pub(crate) async fn restore(

@@ -269,10 +269,12 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// Returns the errors of [`verify_member`](Self::verify_member), and also fails if the
-    /// peer cannot take the backup, if the data is invalid or if `out` fails.
+    /// peer cannot take the backup, if the data is invalid or if `out` fails. Unless `out` has
+    /// failed, an incomplete backup ends with a marker that voids it. Such a backup cannot be
+    /// restored, but another one can follow it.
     ///
     /// # Cancel safety
-    /// If the future is dropped or fails, `out` may have received an incomplete backup.
+    /// If the future is dropped, `out` may have received an incomplete backup.
     ///
     /// # Examples
     /// ```no_run

@@ -2,7 +2,9 @@
 //!
 //! A backup is a file of [records](crate::store::records): a [`BackupInfo`], the chunks of the
 //! state, the retained events and an end record. It is read strictly in order, and any damage is an
-//! error. A reader stops at the end record, so several backups can be concatenated.
+//! error. A reader stops at the end record, so several backups can be concatenated. A
+//! copy whose source has failed ends with a void record instead, so that another backup can follow
+//! it in a pipe.
 
 use std::ops::Range;
 use std::{fmt, io};
@@ -54,6 +56,7 @@ pub(crate) enum BackupRecord {
     Chunk(Bytes),
     Events(#[serde(with = "smalti_consensus::stored")] Vec<EventBatch>),
     End,
+    Void,
 }
 
 impl BackupInfo {
@@ -165,7 +168,7 @@ impl BackupEncoder {
             });
     }
 
-    /// Writes a record, and flushes `out` after the end record.
+    /// Writes a record, and flushes `out` after the last one.
     pub(in crate::groups) async fn write(
         &mut self,
         out: &mut (dyn AsyncWrite + Send + Unpin),
@@ -175,7 +178,7 @@ impl BackupEncoder {
         out.write_all(&self.buffer).await?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
-        if matches!(record, BackupRecord::End) {
+        if matches!(record, BackupRecord::End | BackupRecord::Void) {
             out.flush().await?;
         }
         Ok(())
@@ -286,7 +289,8 @@ impl<'a> Backup<'a> {
     /// Reads the rest of the backup, and checks that it is complete and intact.
     ///
     /// # Errors
-    /// Fails if the backup is corrupt or cannot be read.
+    /// Fails if the backup is corrupt, is [void](crate::admin::Admin::backup_from) or cannot be
+    /// read.
     ///
     /// # Cancel safety
     /// If the future is dropped, some bytes may have been read.
@@ -302,14 +306,21 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// Writes the whole backup to `out`, and checks that it is complete and intact.
+    /// Writes the whole backup to `out`, and checks that it is complete and intact. If it is not,
+    /// the copy is marked as void.
     pub(crate) async fn copy_to(
         mut self,
         out: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<BackupInfo, BackupError> {
         let mut encoder = BackupEncoder::new(&self.info);
         loop {
-            let record = self.next().await?;
+            let record = match self.next().await {
+                Ok(record) => record,
+                Err(error) => {
+                    encoder.write(out, &BackupRecord::Void).await?;
+                    return Err(error);
+                }
+            };
             encoder.write(out, &record).await?;
             if matches!(record, BackupRecord::End) {
                 return Ok(self.info);
@@ -322,6 +333,7 @@ impl<'a> Backup<'a> {
         let is_valid = |batch: &EventBatch| batch.bytes.len() <= BATCH_LEN_MAX;
         match self.records.next().await? {
             BackupRecord::Info(_) => Err(BackupError::Corrupt),
+            BackupRecord::Void => Err(BackupError::Void),
             BackupRecord::Events(batches) if !batches.iter().all(is_valid) => {
                 Err(BackupError::Corrupt)
             }
@@ -387,6 +399,9 @@ pub enum BackupError {
     /// The outcome is unknown. The backup may have been restored.
     #[error("the outcome of the restore is unknown; check the group's state before you retry")]
     Unknown,
+    /// The backup is marked as incomplete, because its source failed while it was written.
+    #[error("the backup is void, because its source failed; use another backup")]
+    Void,
 }
 
 impl From<QueryError> for BackupError {
@@ -451,6 +466,26 @@ mod tests {
         assert_eq!(read(reader), Ok(first));
         assert_eq!(read(reader), Ok(second));
         assert_eq!(read(reader), Err(BackupError::NotABackup));
+    }
+
+    #[test]
+    fn a_backup_can_follow_a_copy_whose_source_has_failed() {
+        let whole = sample("prices");
+        for at in 0..whole.1.len() {
+            let Ok(backup) = Backup::read_start(&whole.1[..at]).now_or_never().unwrap() else {
+                continue;
+            };
+            let mut pipe = Vec::new();
+            backup
+                .copy_to(&mut pipe)
+                .now_or_never()
+                .unwrap()
+                .unwrap_err();
+            pipe.extend(&whole.1);
+            let reader = &mut &pipe[..];
+            assert_eq!(read(reader), Err(BackupError::Void));
+            assert_eq!(read(reader).as_ref(), Ok(&whole));
+        }
     }
 
     #[test]
