@@ -51,11 +51,13 @@ pub(crate) enum Report {
     History(HistoryReport),
     /// Sent if the node has a data directory.
     Disk(DiskMetrics),
-    /// The node is one of this many bootstrap peers, and sends its registrations of durable groups.
-    Registrar(u32),
+    /// The node serves as a bootstrap peer, and sends its registrations of durable groups.
+    Registrar,
     Registered(GroupId, Name),
     /// The name of a voter that has left the catalog.
     Voter(PeerId, Name),
+    /// Sent once per node on the bootstrap list.
+    BootstrapPeer(Option<PeerId>),
 }
 
 /// The state that a node reports about itself when it is [inspected](crate::admin::Admin::inspect).
@@ -87,8 +89,11 @@ pub struct Inspection {
     /// The durable groups that exist according to the node's registrations, each with its name.
     /// Their members may be unreachable. Empty unless the node serves as a bootstrap peer.
     pub registered: BTreeMap<GroupId, Name>,
-    /// The number of bootstrap peers, if the node serves as one of them.
-    pub bootstrap_peers: Option<u32>,
+    /// Whether the node serves as a bootstrap peer of any node.
+    pub is_bootstrap_peer: bool,
+    /// The id of each node on this node's bootstrap list, or `None` if no node answers at its
+    /// address.
+    pub bootstrap_peers: Vec<Option<PeerId>>,
     /// The streams that the node has produced or consumed.
     pub streams: Vec<StreamReport>,
     /// The functions that the node has served or called.
@@ -321,9 +326,16 @@ impl InspectionSources {
     /// Returns the reports that answer an inspection.
     pub(super) async fn reports(&self) -> Vec<Report> {
         let mut reports = Vec::from_iter(self.groups.disk_metrics().map(Report::Disk));
-        if let Some((peers, groups)) = self.groups.registered().await {
+        let durable = self.groups.registered().await;
+        reports.extend(
+            durable
+                .bootstrap_peers
+                .into_iter()
+                .map(Report::BootstrapPeer),
+        );
+        if let Some(groups) = durable.registered {
             let report = |(id, name): (_, String)| Report::Registered(id, truncate_name(&name));
-            reports.push(Report::Registrar(peers as u32));
+            reports.push(Report::Registrar);
             reports.extend(groups.into_iter().map(report));
         }
         for tag in self.discovery.me().tags() {
@@ -396,7 +408,9 @@ impl Inspection {
             Report::Group(report) => Some(&mut report.name),
             Report::Stream(report) => Some(&mut report.name),
             Report::Function(report) => Some(&mut report.name),
-            Report::Disk(_) | Report::Registrar(_) | Report::History(_) => None,
+            Report::Disk(_) | Report::Registrar | Report::BootstrapPeer(_) | Report::History(_) => {
+                None
+            }
         };
         if let Some(name) = name {
             *name = truncate_name(name);
@@ -404,7 +418,8 @@ impl Inspection {
         match report {
             Report::Tag(tag, name) => drop(self.tags.insert(tag, name)),
             Report::Disk(disk) => self.disk = Some(disk),
-            Report::Registrar(peers) => self.bootstrap_peers = Some(peers),
+            Report::Registrar => self.is_bootstrap_peer = true,
+            Report::BootstrapPeer(peer) => self.bootstrap_peers.push(peer),
             Report::Registered(id, name) => drop(self.registered.insert(id, name)),
             Report::Group(_) if self.groups.len() == GROUP_REPORTS_MAX => {}
             Report::Group(report) => self.groups.push(*report),

@@ -313,7 +313,7 @@ impl CollectionConfig {
     }
 
     /// Derives the group key of the collection with this kind and id.
-    pub(super) fn key(&self, kind: &str, id: StoreId) -> GroupKey {
+    pub(crate) fn key(&self, kind: &str, id: StoreId) -> GroupKey {
         let mut parts = vec![kind.as_bytes(), id.as_bytes()];
         parts.extend(self.secret.as_ref().map(|secret| &secret.as_bytes()[..]));
         // The digest is as secret as its input. Without a secret, the key is public, like the id.

@@ -52,17 +52,29 @@ impl CollectionKind {
     /// Returns the kind whose state machine has `signature`.
     pub(super) fn of(signature: UniqueId) -> Option<Self> {
         let kinds = [
-            (Map::<u8, u8>::KIND, Self::Map),
-            (super::kinds::TypedLeases::<u8, u8>::KIND, Self::Leases),
-            (Set::<u8>::KIND, Self::Set),
-            (super::Vec::<u8>::KIND, Self::Vec),
-            (PriorityQueue::<u8, u8, u8>::KIND, Self::PriorityQueue),
-            (Cell::<u8>::KIND, Self::Cell),
-            (Once::<u8>::KIND, Self::Once),
+            Self::Map,
+            Self::Leases,
+            Self::Set,
+            Self::Vec,
+            Self::PriorityQueue,
+            Self::Cell,
+            Self::Once,
         ];
-        kinds
-            .into_iter()
-            .find_map(|(name, found)| (UniqueId::from(name) == signature).then_some(found))
+        let has_signature = |kind: &Self| UniqueId::from(kind.identifier()) == signature;
+        kinds.into_iter().find(has_signature)
+    }
+
+    /// Returns the string from which the signature and the key of a collection are derived.
+    pub(crate) const fn identifier(self) -> &'static str {
+        match self {
+            Self::Map => Map::<u8, u8>::KIND,
+            Self::Leases => super::kinds::TypedLeases::<u8, u8>::KIND,
+            Self::Set => Set::<u8>::KIND,
+            Self::Vec => super::Vec::<u8>::KIND,
+            Self::PriorityQueue => PriorityQueue::<u8, u8, u8>::KIND,
+            Self::Cell => Cell::<u8>::KIND,
+            Self::Once => Once::<u8>::KIND,
+        }
     }
 
     /// Returns the kind of the collection whose group is `group`, if this node has opened it.

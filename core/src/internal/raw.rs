@@ -8,7 +8,8 @@ pub use smalti_collections::{ChangeKind, Row};
 use crate::admin::GroupReport;
 pub use crate::collections::export::CollectionKind;
 pub use crate::collections::raw::RawClient;
-use crate::groups::{Consistency, Gateway, GroupCredentials};
+use crate::collections::{CollectionConfig, LOG_KIND};
+use crate::groups::{Consistency, Gateway, GroupCredentials, GroupKey};
 use crate::logs::{Log, LogError, OutputConsumerBuilder};
 use crate::streams::{Consumer, ConsumerFeed};
 use crate::{Datum, Error, Network};
@@ -37,6 +38,18 @@ pub async fn connect(
 #[must_use]
 pub const fn collection_kind(report: &GroupReport) -> Option<CollectionKind> {
     report.collection
+}
+
+/// Returns the group key of the collection `name` that is opened with `config`.
+#[must_use]
+pub fn collection_key(config: &CollectionConfig, kind: CollectionKind, name: &str) -> GroupKey {
+    config.key(kind.identifier(), name.into())
+}
+
+/// Returns the group key of the log `name` that is opened with `config`.
+#[must_use]
+pub fn log_key(config: &CollectionConfig, name: &str) -> GroupKey {
+    config.key(LOG_KIND, name.into())
 }
 
 /// Returns a client of the gateway's group, or `None` if the group is not a log.

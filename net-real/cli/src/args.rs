@@ -152,10 +152,10 @@ pub(crate) enum Command {
     /// decode them. The command requires the credentials of `smalti get`, and the write key if the
     /// collection has one. It prints the version of the collection after the write.
     ///
-    /// Example: smalti put prices bread 310 -n market -b "$NODE"
+    /// Example: smalti put map:prices bread 310 -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
     Put {
-        /// The name or group id prefix of the collection
+        /// The collection as KIND:NAME, such as map:prices, or its full id
         #[arg(value_name = "COLLECTION")]
         name: String,
 
@@ -175,10 +175,10 @@ pub(crate) enum Command {
     /// The command requires the same credentials as `smalti put`. It succeeds even if the key is
     /// absent, and prints whether it has removed anything.
     ///
-    /// Example: smalti remove prices bread -n market -b "$NODE"
+    /// Example: smalti remove map:prices bread -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
     Remove {
-        /// The name or group id prefix of the collection
+        /// The collection as KIND:NAME, such as map:prices, or its full id
         #[arg(value_name = "COLLECTION")]
         name: String,
 
@@ -196,10 +196,10 @@ pub(crate) enum Command {
     /// Members do not know the type of a log's messages, so they cannot check the message. A
     /// consumer stops at a message that it cannot decode.
     ///
-    /// Example: smalti append orders '{"item":"bread"}' -n market -b "$NODE"
+    /// Example: smalti append log:orders '{"item":"bread"}' -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
     Append {
-        /// The name or group id prefix of the log
+        /// The log as log:NAME, or its full id
         #[arg(value_name = "LOG")]
         name: String,
 
@@ -241,7 +241,7 @@ pub(crate) enum Command {
     /// those operators. Otherwise, they require the credentials of a writer: the group's secret,
     /// write key and tickets, if any.
     ///
-    /// Example: smalti group backup orders orders.backup -n market -b "$NODE"
+    /// Example: smalti group backup log:orders orders.backup -n market -b "$NODE"
     Group {
         #[command(subcommand)]
         command: Box<GroupCommand>,
@@ -277,24 +277,24 @@ pub(crate) enum GroupCommand {
     /// bootstrap peer is missing at the first start, or if the nodes use join_only. At least one
     /// node must have opened the group and be waiting for it.
     ///
-    /// Example: smalti group create orders
+    /// Example: smalti group create log:orders
     Create(OperatorArguments),
     /// Delete a group and all of its data on every node
     ///
     /// The group does not need a quorum of its voters. Nodes that are down delete their data when
     /// they return.
     ///
-    /// Example: smalti group delete orders --operator-key-file operator.key
+    /// Example: smalti group delete log:orders --operator-key-file operator.key
     Delete(OperatorArguments),
     /// Transfer leadership to another voter
     ///
-    /// Example: smalti group transfer orders
+    /// Example: smalti group transfer log:orders
     Transfer(OperatorArguments),
     /// Remove a voter that has failed permanently
     ///
     /// Stop the node first, because a reachable voter is not removed.
     ///
-    /// Example: smalti group remove orders market-2
+    /// Example: smalti group remove log:orders market-2
     Remove {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -308,7 +308,7 @@ pub(crate) enum GroupCommand {
     /// The group continues from the state of the surviving members. Acknowledged writes that were
     /// stored only on the failed nodes are lost.
     ///
-    /// Example: smalti group recover orders --dry-run
+    /// Example: smalti group recover log:orders --dry-run
     Recover(OperatorArguments),
     /// Skip events of which no member has an intact copy
     ///
@@ -317,7 +317,7 @@ pub(crate) enum GroupCommand {
     /// the first range that the leader lacks lost, and all members and consumers then skip that
     /// range. Repeat the command if further events are missing.
     ///
-    /// Example: smalti group declare-lost orders --dry-run
+    /// Example: smalti group declare-lost log:orders --dry-run
     DeclareLost(OperatorArguments),
     /// Resolve a conflict by keeping one of two generations
     ///
@@ -325,7 +325,7 @@ pub(crate) enum GroupCommand {
     /// of that generation writes a backup file to its data directory. `smalti inspect` shows both
     /// generations.
     ///
-    /// Example: smalti group resolve orders --keep 4be1c07a52
+    /// Example: smalti group resolve log:orders --keep 4be1c07a52
     Resolve {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -339,7 +339,7 @@ pub(crate) enum GroupCommand {
     /// Only members that have stopped at the entry accept the command. Restart them afterwards,
     /// and repeat the command if other members then stop at the same entry.
     ///
-    /// Example: smalti group skip orders 17@4
+    /// Example: smalti group skip log:orders 17@4
     Skip {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -352,7 +352,7 @@ pub(crate) enum GroupCommand {
     ///
     /// The group stays available during the backup.
     ///
-    /// Example: smalti group backup orders orders.backup
+    /// Example: smalti group backup log:orders orders.backup
     ///
     /// Example: smalti group backup --all - | zstd > cluster.backup.zst
     #[command(override_usage = "smalti group backup [OPTIONS] <GROUP|--all> <FILE>")]
@@ -368,7 +368,7 @@ pub(crate) enum GroupCommand {
         )]
         file: Option<PathBuf>,
 
-        /// Back up all groups instead of GROUP, and fail if a durable one is missing
+        /// Back up all groups instead of GROUP, and fail if one is missing
         #[arg(long, env = "SMALTI_ALL")]
         all: bool,
 
@@ -381,13 +381,13 @@ pub(crate) enum GroupCommand {
     /// Writes since the backup are lost. If the nodes are waiting for a group that no longer
     /// exists, the group is created from the backup. A log must never have had a message.
     ///
-    /// Example: smalti group restore orders orders.backup --operator-key-file operator.key
+    /// Example: smalti group restore log:orders orders.backup --operator-key-file operator.key
     #[command(override_usage = "smalti group restore [OPTIONS] <GROUP|--all> <FILE>")]
     Restore {
         #[command(flatten)]
         arguments: OperatorArguments,
 
-        /// The backup file, or `-` for standard input
+        /// The backup file, or `-` for standard input, which is first copied to TMPDIR
         #[arg(
             value_name = "FILE",
             required_unless_present = "all",
@@ -395,9 +395,13 @@ pub(crate) enum GroupCommand {
         )]
         file: Option<PathBuf>,
 
-        /// Restore all groups in the file that the credentials permit, instead of GROUP
+        /// Restore all groups in the file instead of GROUP, after checking each
         #[arg(long, env = "SMALTI_ALL")]
         all: bool,
+
+        /// Omit this group from --all; can be repeated
+        #[arg(long, value_name = "GROUP", requires = "all", env = "SMALTI_EXCEPT")]
+        except: Vec<String>,
     },
 }
 
@@ -434,8 +438,11 @@ impl GroupCommand {
                 ..
             } => (arguments, Action::Backup(file, except)),
             Self::Restore {
-                arguments, file, ..
-            } => (arguments, Action::Restore(file)),
+                arguments,
+                file,
+                except,
+                ..
+            } => (arguments, Action::Restore(file, except)),
         }
     }
 }
@@ -446,7 +453,10 @@ pub(crate) struct OperatorArguments {
     #[command(flatten)]
     pub(crate) observer: ObserverArguments,
 
-    /// The name or id prefix of the group
+    /// The group as KIND:NAME, such as map:prices, or its full id
+    ///
+    /// KIND is map, set, vec, priority_queue, cell, once, leases, log, or group for a custom state
+    /// machine. The id is derived from the kind, the name, the secret and the write key.
     #[arg(value_name = "GROUP")]
     pub(crate) group: String,
 

@@ -28,7 +28,7 @@ pub(crate) enum LogCommand {
     /// Without a limit, the command prints the current limits. Limits that are not given keep their
     /// values. The command also works if the disks are full.
     ///
-    /// Example: smalti log retention orders --max-bytes 10GiB --max-age 7d
+    /// Example: smalti log retention log:orders --max-bytes 10GiB --max-age 7d
     Retention {
         #[command(flatten)]
         arguments: OperatorArguments,
@@ -50,11 +50,11 @@ pub(crate) enum LogCommand {
     ///
     /// Each message starts again with its first attempt.
     ///
-    /// Example: smalti log requeue orders billing all
+    /// Example: smalti log requeue log:orders billing all
     Requeue(DeadLetterSelection),
     /// Delete dead letters
     ///
-    /// Example: smalti log drop orders billing 17
+    /// Example: smalti log drop log:orders billing 17
     Drop(DeadLetterSelection),
     /// Print the key for which the most messages wait
     ///
@@ -73,7 +73,7 @@ pub(crate) enum LogCommand {
     /// The consumer group skips the messages that wait behind the current message of the key. The
     /// log and other consumer groups are not affected.
     ///
-    /// Example: smalti log discard orders billing 'customer 17'
+    /// Example: smalti log discard log:orders billing 'customer 17'
     Discard {
         #[command(flatten)]
         of: ConsumerGroupSelection,
@@ -83,7 +83,7 @@ pub(crate) enum LogCommand {
     },
     /// Delete a consumer group with its dead letters
     ///
-    /// Example: smalti log delete-consumer-group orders billing
+    /// Example: smalti log delete-consumer-group log:orders billing
     DeleteConsumerGroup(ConsumerGroupSelection),
 }
 

@@ -84,20 +84,23 @@ impl Bootstrap {
         self.peers.unreachable()
     }
 
-    /// Returns the number of bootstrap peers and the registered durable groups with their names, if
-    /// this node serves as a registrar.
+    /// Returns the id of each node on the bootstrap list, or `None` if no node answers at its
+    /// address.
     #[must_use]
-    pub fn durable_groups(&self) -> Option<(usize, Vec<(GroupId, String)>)> {
+    pub fn bootstrap_peers(&self) -> Vec<Option<PeerId>> {
+        let seats = self.peers.list().entries.iter().flatten();
+        seats.map(|seat| seat.peer).collect()
+    }
+
+    /// Returns the registered durable groups with their names, if this node serves as a registrar.
+    #[must_use]
+    pub fn durable_groups(&self) -> Option<Vec<(GroupId, String)>> {
         let groups = self
             .registrar
             .durable_groups()
             .map(|(id, name)| (id, name.to_owned()));
-        (self.is_listed() && self.registrar.stage() == RegistrarStage::Serving).then(|| {
-            (
-                self.peers.list().entries.iter().flatten().count(),
-                groups.collect(),
-            )
-        })
+        (self.is_listed() && self.registrar.stage() == RegistrarStage::Serving)
+            .then(|| groups.collect())
     }
 
     /// Returns whether other nodes depend on this node's registrar.

@@ -239,7 +239,7 @@ impl Groups {
     }
 
     /// See [`Inspection::registered`](crate::admin::Inspection::registered).
-    pub(crate) async fn registered(&self) -> Option<(usize, Vec<(GroupId, String)>)> {
+    pub(crate) async fn registered(&self) -> creation::DurableGroups {
         self.0.creation.durable_groups().await
     }
 

@@ -26,8 +26,14 @@ use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;
 
-/// The result of [`Bootstrap::durable_groups`].
-pub(crate) type DurableGroups = Option<(usize, Vec<(GroupId, String)>)>;
+/// The part of an inspection that tells which durable groups exist.
+#[derive(Default)]
+pub(crate) struct DurableGroups {
+    /// See [`Bootstrap::bootstrap_peers`].
+    pub(crate) bootstrap_peers: Vec<Option<PeerId>>,
+    /// See [`Bootstrap::durable_groups`].
+    pub(crate) registered: Option<Vec<(GroupId, String)>>,
+}
 
 pub(super) enum Event {
     Input(Input),
@@ -356,7 +362,10 @@ impl driver::MachineHost for CreationHost {
         *self.creation.unreachable.lock().ignore_poison() = machine.unreachable();
         for reply in self.listers.drain(..) {
             // The caller may no longer be waiting.
-            let _ = reply.send(machine.durable_groups());
+            let _ = reply.send(DurableGroups {
+                bootstrap_peers: machine.bootstrap_peers(),
+                registered: machine.durable_groups(),
+            });
         }
         if self.is_shut_down {
             ControlFlow::Break(())

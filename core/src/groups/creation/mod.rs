@@ -28,7 +28,8 @@ use smalti_discovery::BootstrapPeer;
 use tokio::sync::mpsc;
 
 pub(crate) use self::file::read as read_registrations;
-use self::host::{CreationHost, DurableGroups, Event};
+pub(crate) use self::host::DurableGroups;
+use self::host::{CreationHost, Event};
 pub(crate) use self::links::Registrations;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
@@ -197,7 +198,7 @@ impl Creation {
     pub(super) async fn durable_groups(&self) -> DurableGroups {
         let (reply, groups) = oneshot::channel();
         self.push(Event::ListGroups(reply));
-        groups.await.ok()?
+        groups.await.unwrap_or_default()
     }
 
     fn input(&self, input: Input) {

@@ -18,7 +18,7 @@ use smalti_core::internal::raw::{self, RawClient};
 pub(crate) use self::collection::{get, watch};
 pub(crate) use self::tap::tap;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, Credentials, TicketOptions, UNCHECKED_TICKETS};
+use crate::group::{CredentialArguments, Credentials, TicketOptions, UNCHECKED_TICKETS, search};
 use crate::observer::Observer;
 use crate::{Failure, print};
 
@@ -96,7 +96,8 @@ async fn connect(
     consistency: Consistency,
 ) -> Result<Gateway, Failure> {
     credentials.tickets.present(observer)?;
-    let gateway = source::connect(observer, name, credentials, consistency).await?;
+    let selector = search(&observer.latest_claims(), name).map_err(Failure::Impossible)?;
+    let gateway = source::connect(observer, name, &selector, credentials, consistency).await?;
     if gateway.requires_tickets() && !credentials.covers_tickets() {
         eprintln!("warning: {UNCHECKED_TICKETS}");
     }

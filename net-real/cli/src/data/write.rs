@@ -11,7 +11,9 @@ use super::element::{RangeArguments, candidates, find_key, parse};
 use super::{Line, collection, failed, source};
 use crate::Failure;
 use crate::args::ObserverArguments;
-use crate::group::{CredentialArguments, Credentials, UNCHECKED_TICKETS, WriteKeyArguments};
+use crate::group::{
+    CredentialArguments, Credentials, Selector, UNCHECKED_TICKETS, WriteKeyArguments,
+};
 use crate::observer::{Observer, observe_members};
 
 /// The options of all commands that write.
@@ -35,9 +37,12 @@ async fn run(
 ) -> Result<bool, Failure> {
     let credentials = Credentials::new(arguments.credentials, Some(arguments.write_key))?;
     let key = credentials.key();
-    observe_members(arguments.observer, key, name, async |observer| {
+    let selector = Selector::parse(name, &credentials).map_err(Failure::Impossible)?;
+    let id = selector.id.to_string();
+    observe_members(arguments.observer, key, &id, async |observer| {
         credentials.tickets.present(observer)?;
-        let gateway = source::connect(observer, name, &credentials, Consistency::Strong).await?;
+        let gateway =
+            source::connect(observer, name, &selector, &credentials, Consistency::Strong).await?;
         // A node without a ticket could otherwise receive the value, and report a success.
         if gateway.requires_tickets() && !credentials.covers_tickets() {
             return Err(Failure::Impossible(UNCHECKED_TICKETS.to_owned()));

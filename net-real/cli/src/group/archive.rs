@@ -1,9 +1,11 @@
 //! The file of `smalti group backup --all`, which holds one backup for each group. A line of JSON
 //! precedes the backups, and another one follows them.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
+use smalti::GroupId;
 use smalti::primitives::{DisplayText, Name};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -13,8 +15,8 @@ const LINE_LEN_MAX: u64 = 16 << 20;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Marker {
-    /// The names of the groups whose backups follow, unless the end lists them as missing.
-    Groups(Vec<Name>),
+    /// The groups that were to be saved, including those whose backups are missing.
+    Groups(BTreeMap<GroupId, Name>),
     /// The end of the file, with a description of each group that it lacks.
     End { missing: Vec<DisplayText> },
 }
@@ -30,6 +32,8 @@ impl Marker {
 /// Finds the backups in an archive, or in a file without markers.
 #[derive(Default)]
 pub(super) struct ArchiveReader {
+    /// The groups that the header lists, or `None` if the file has no header.
+    pub(super) groups: Option<BTreeMap<GroupId, Name>>,
     awaits_end: bool,
 }
 
@@ -55,9 +59,12 @@ impl ArchiveReader {
             let marker = serde_json::from_slice(&line);
             let marker = marker.map_err(|_| io::Error::other("it is corrupt, or not a backup"))?;
             self.awaits_end = matches!(marker, Marker::Groups(_));
-            if let Marker::End { missing } = marker {
-                for group in missing {
-                    eprintln!("warning: the backup lacks {group}");
+            match marker {
+                Marker::Groups(groups) => self.groups.get_or_insert_default().extend(groups),
+                Marker::End { missing } => {
+                    for group in missing {
+                        eprintln!("warning: the backup lacks {group}");
+                    }
                 }
             }
         }

@@ -7,8 +7,9 @@ use smalti::collections::CollectionConfig;
 use smalti::groups::{GroupCredentials, GroupKey, WriteKey};
 use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
 use smalti::{GroupId, PeerId, SecretKey, UniqueId};
-use smalti_core::internal::OperationRefused;
+use smalti_core::internal::{OperationRefused, raw};
 
+use super::selector::GroupKind;
 use crate::observer::Observer;
 use crate::{Failure, secret};
 
@@ -43,7 +44,8 @@ pub(crate) struct CredentialArguments {
     ///
     /// The key of a collection is derived from its name, as is the key of a group that uses
     /// `GroupKey::named`. This option is required only if the nodes report a different name, for
-    /// example because the application uses a raw id.
+    /// example because the application uses a raw id, and the command searches for the group or
+    /// selects it by its id.
     #[arg(long, env = "SMALTI_COLLECTION", value_name = "NAME")]
     #[arg(help_heading = HEADING)]
     collection: Option<String>,
@@ -153,6 +155,7 @@ pub(crate) struct TicketOptions {
 }
 
 /// The parsed [`TicketOptions`].
+#[derive(Default)]
 pub(crate) struct Tickets {
     pub(crate) key: Option<SecretKey>,
     own: Vec<Ticket>,
@@ -202,6 +205,7 @@ impl Tickets {
 }
 
 /// The parsed [`CredentialArguments`].
+#[derive(Default)]
 pub(crate) struct Credentials {
     secret: Option<GroupKey>,
     write_key: Option<WriteKey>,
@@ -231,10 +235,9 @@ impl Credentials {
         self.tickets.key.clone()
     }
 
-    /// Returns whether the user has passed a group secret or a write key. An impostor does not know
-    /// these keys, so its group cannot match them.
-    pub(crate) const fn has_keys(&self) -> bool {
-        self.secret.is_some() || self.write_key.is_some()
+    /// Returns whether the user has passed a group secret.
+    pub(super) const fn has_secret(&self) -> bool {
+        self.secret.is_some()
     }
 
     /// Returns whether the user has passed a write key.
@@ -247,8 +250,18 @@ impl Credentials {
         self.tickets.validator.is_some() || self.no_ticket_check
     }
 
-    /// Returns the credentials for `group`, which is a plain group or the collection `name`.
-    pub(crate) fn of(&self, group: GroupId, name: &str) -> GroupCredentials {
+    /// Returns the id of the group that an application opens with this name and these secrets.
+    pub(super) fn group_id(&self, kind: GroupKind, name: &str) -> GroupId {
+        let named = || GroupKey::from(UniqueId::from(name));
+        let key = match kind {
+            GroupKind::Collection(kind) => raw::collection_key(&self.config(), kind, name),
+            GroupKind::Log => raw::log_key(&self.config(), name),
+            GroupKind::Custom => self.secret.clone().unwrap_or_else(named),
+        };
+        key.group_id(self.write_key.as_ref().map(WriteKey::verifier).as_ref())
+    }
+
+    fn config(&self) -> CollectionConfig {
         let mut config = CollectionConfig::default();
         if let Some(secret) = &self.secret {
             config = config.with_secret(secret.clone());
@@ -259,8 +272,13 @@ impl Credentials {
         if let Some(validator) = &self.tickets.validator {
             config = config.require_ticket(validator.clone());
         }
+        config
+    }
+
+    /// Returns the credentials for `group`, which is a plain group or the collection `name`.
+    pub(crate) fn of(&self, group: GroupId, name: &str) -> GroupCredentials {
         let name = self.collection.as_deref().unwrap_or(name);
-        let credentials = config.credentials(name, group);
+        let credentials = self.config().credentials(name, group);
         // If the user has passed a secret, never fall back to the key that is derived from the
         // group's name. An impostor can derive that key too.
         let named = Some(GroupKey::from(UniqueId::from(name))).filter(|key| key.name().is_some());

@@ -221,7 +221,7 @@ pub(crate) fn consumer_group(
 }
 
 /// Returns a member that can submit a command, and prefers the leader.
-fn active_member(group: &Group) -> Result<PeerId, String> {
+pub(super) fn active_member(group: &Group) -> Result<PeerId, String> {
     let leader = leader(group)?;
     let active = group.members.iter().filter(|it| it.online && !it.passive);
     let member = active.min_by_key(|it| it.peer != leader);

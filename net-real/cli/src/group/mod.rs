@@ -10,6 +10,7 @@ mod log;
 mod plan;
 mod progress;
 mod restore;
+mod selector;
 mod target;
 
 use std::io::IsTerminal;
@@ -26,8 +27,8 @@ pub(crate) use self::credentials::{
 pub(crate) use self::log::{ConsumerGroupAction, RetentionChange, consumer_group, parse_offsets};
 pub(crate) use self::plan::Action;
 use self::plan::Plan;
+pub(crate) use self::selector::{GroupKind, Selector, argument, search};
 use self::target::Target;
-pub(crate) use self::target::{ambiguous, check_unique, select};
 use crate::args::OperatorArguments;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};
@@ -54,25 +55,33 @@ pub(crate) async fn run(arguments: OperatorArguments, action: Action) -> Result<
     let credentials = Credentials::new(credentials, Some(write_key))?;
     observe(observer, credentials.key(), async |observer| {
         credentials.tickets.present(observer)?;
-        if let Action::Backup(file, _) | Action::Restore(file) = &action {
+        if let Action::Backup(file, except) | Action::Restore(file, except) = &action {
             let options = backup::BackupOptions {
                 credentials: &credentials,
                 group: file.as_ref().map(|_| &*group),
                 file: file.as_deref().unwrap_or(group.as_ref()),
+                except,
                 dry_run,
                 yes,
             };
             return match &action {
-                Action::Backup(_, except) => backup::create(observer, options, except).await,
+                Action::Backup(..) => backup::create(observer, options).await,
                 _ => restore::restore(observer, options).await,
             };
         }
+        let only_displays = matches!(&action, Action::Retention(change) if change.is_empty());
+        let group = if only_displays && Selector::parse(&group, &credentials).is_err() {
+            let found = search(&observer.latest_claims(), &group);
+            found.map_err(Failure::Impossible)?.id.to_string()
+        } else {
+            group
+        };
         let target = Target::find(observer, &group, &credentials).await?;
         if target.has_unchecked_tickets {
             eprintln!("warning: {UNCHECKED_TICKETS}");
         }
         let report = target.observe(observer).await;
-        if matches!(&action, Action::Retention(change) if change.is_empty()) {
+        if only_displays {
             let group = plan::find(&report, target.group()).map_err(Failure::Impossible)?;
             print_line(&log::describe(&group.retention))?;
             return Ok(true);

@@ -29,7 +29,7 @@ pub(crate) enum Action {
     /// Holds the file, or `None` with `--all`, where the only argument is the file.
     /// The list has the groups of `--except`.
     Backup(Option<PathBuf>, Vec<String>),
-    Restore(Option<PathBuf>),
+    Restore(Option<PathBuf>, Vec<String>),
     Retention(RetentionChange),
     ConsumerGroup(String, log::ConsumerGroupAction),
 }
@@ -207,7 +207,7 @@ impl Plan {
             }
             Action::Retention(change) => log::plan_retention(group, change)?,
             Action::ConsumerGroup(name, action) => log::plan_consumer_group(group, name, action)?,
-            Action::Backup(..) | Action::Restore(_) => {
+            Action::Backup(..) | Action::Restore(..) => {
                 return Err("backup and restore do not use a plan".to_owned());
             }
         };
@@ -434,7 +434,6 @@ mod tests {
             log: None,
             retention: smalti::logs::Retention::default(),
             tolerates: 0,
-            generation: None,
             discarded: 0,
             replicas: 3,
             under_replicated: false,

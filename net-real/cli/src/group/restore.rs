@@ -1,25 +1,29 @@
 //! `smalti group restore`.
 
-use std::io::SeekFrom;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::{self, SeekFrom};
 use std::time::Duration;
 
 use smalti::admin::{Backup, BackupInfo};
 use smalti::primitives::{Name, WallTime};
-use smalti::{GroupId, PeerId};
+use smalti::{Digest, GroupId, PeerId, Random as _};
 use smalti_core::internal::BackupError;
 use tokio::fs::File;
-use tokio::io::{AsyncBufRead, AsyncSeekExt, BufReader};
+use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
 
 use super::archive::ArchiveReader;
-use super::backup::{BackupOptions, check_tickets, messages_of};
+use super::backup::{BackupOptions, check_tickets, create_private, messages_of};
 use super::credentials::explain;
+use super::log::active_member;
 use super::plan::{candidate, find, leader};
 use super::progress::Progress;
+use super::selector::{argument, is_shell_word};
 use super::target::Target;
 use super::{confirm, print_line};
 use crate::Failure;
 use crate::inspect::table::human_duration;
-use crate::observer::Observer;
+use crate::observer::{Claim, Observer};
 
 const OMITTED_EVENTS: &str = "warning: a node wrote this backup before it replaced its state, so \
                               it contains no log messages or emitted events";
@@ -29,80 +33,54 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 const BUFFER_LEN: usize = 1 << 20;
 
-/// A group to restore.
+/// A complete and intact backup in the file.
+struct SavedGroup {
+    position: u64,
+    info: BackupInfo,
+}
+
+/// A backup that has passed the checks, and the member that will receive it.
 struct Destination {
+    position: u64,
     target: Target,
     name: Name,
-    step: Step,
+    peer: PeerId,
 }
 
-enum Step {
-    SendTo(PeerId),
-    /// The group is a log that has messages, presumably from an earlier run of the command.
-    Skip {
-        /// Whether the messages end at the same offset as those of the backup.
-        is_restored: bool,
-    },
+/// The groups that a command restores.
+#[derive(Default)]
+struct Schedule {
+    planned: Vec<Destination>,
+    /// An application may open a group only after another one is online.
+    unopened: Vec<SavedGroup>,
 }
 
-/// Replaces the state of the selected groups with the contents of a backup.
+/// Replaces the state of the selected groups with the contents of a backup. Verifies the whole
+/// input, and checks each group that is open, before it changes any group.
 pub(super) async fn restore(
     observer: &mut Observer,
     options: BackupOptions<'_>,
 ) -> Result<bool, Failure> {
-    let failed = |error: std::io::Error| unreadable(options, &error);
-    if options.is_piped() {
-        return restore_stream(observer, options, BufReader::new(tokio::io::stdin())).await;
-    }
-    let file = File::open(options.file).await.map_err(failed)?;
-    let is_seekable = file.metadata().await.map_err(failed)?.is_file();
-    let file = BufReader::with_capacity(BUFFER_LEN, file);
-    if is_seekable {
-        restore_file(observer, options, file).await
+    let selector = options.group.map(|it| options.selector(it)).transpose()?;
+    let mut file = BufReader::with_capacity(BUFFER_LEN, open(options).await?);
+    let mut archive = ArchiveReader::default();
+    let saved = list_backups(&mut file, &mut archive).await;
+    let mut saved = saved.map_err(|error| unreadable(options, &error))?;
+    let mut schedule = Schedule::default();
+    if let Some(selector) = selector {
+        // Only the backup of a single group can be restored into another group.
+        if archive.groups.is_some() || saved.len() > 1 {
+            saved.retain(|it| it.info.group() == selector.id);
+        }
+        let absent = "the file has no complete backup of this group";
+        let saved = saved
+            .pop()
+            .ok_or_else(|| Failure::Impossible(absent.to_owned()))?;
+        let claims = observer.claims().await;
+        let target = Target::among(observer, &claims, &selector, options.credentials).await?;
+        schedule.planned.push(plan(observer, target, &saved).await?);
     } else {
-        restore_stream(observer, options, file).await
-    }
-}
-
-fn unreadable(options: BackupOptions<'_>, error: &dyn std::fmt::Display) -> Failure {
-    let file = options.file.display();
-    Failure::Impossible(format!("failed to read the backup {file}: {error}"))
-}
-
-/// Verifies the whole file, and checks each group that is open, before it changes any group.
-async fn restore_file(
-    observer: &mut Observer,
-    options: BackupOptions<'_>,
-    mut file: BufReader<File>,
-) -> Result<bool, Failure> {
-    let failed = |error| unreadable(options, &error);
-    let mut backups = list_backups(&mut file).await.map_err(failed)?;
-    let named = named_target(observer, options).await?;
-    if let Some(target) = named.as_ref().filter(|_| backups.len() > 1) {
-        backups.retain(|(_, info)| info.group() == target.group());
-        if backups.is_empty() {
-            let message = "the file has several backups, but none of this group";
-            return Err(Failure::Impossible(message.to_owned()));
-        }
-    }
-    let mut planned = Vec::new();
-    let mut unopened = Vec::new();
-    for (position, info) in backups {
-        if named.is_some() || is_open(observer, info.group()).await {
-            let plan = plan(observer, options, named.clone(), &info).await?;
-            planned.extend(plan.map(|plan| (position, plan)));
-        } else {
-            let name = info.name();
-            print_line(&format!(
-                "group {name} will be restored if an application opens it after the other groups."
-            ))?;
-            unopened.push((position, info));
-        }
-    }
-    if planned.is_empty() {
-        let message =
-            "no reachable peer has opened a group of this backup that the credentials permit";
-        return Err(Failure::Impossible(message.to_owned()));
+        schedule = plan_all(observer, options, archive.groups.unwrap_or_default(), saved).await?;
     }
     if options.dry_run {
         print_line("dry run: nothing was changed")?;
@@ -112,229 +90,272 @@ async fn restore_file(
         print_line("nothing was changed")?;
         return Ok(false);
     }
-    // An application may open a group only after another one is online.
-    let mut is_complete = true;
     loop {
-        for (position, destination) in planned.drain(..) {
-            let start = file.seek(SeekFrom::Start(position)).await;
+        for destination in schedule.planned.drain(..) {
+            let start = file.seek(SeekFrom::Start(destination.position)).await;
             start.map_err(|error| unreadable(options, &error))?;
             let backup = Backup::open(&mut file)
                 .await
                 .map_err(|error| unreadable(options, &error))?;
-            is_complete &= send(observer, &destination, backup).await?;
+            send(observer, &destination, backup).await?;
         }
-        let groups: Vec<_> = unopened.iter().map(|(_, info)| info.group()).collect();
-        let Some(index) = wait_until_any_is_open(observer, &groups).await else {
+        let Some(saved) = take_opened(observer, &mut schedule.unopened).await else {
             break;
         };
-        let (position, info) = unopened.remove(index);
-        let plan = plan(observer, options, None, &info).await?;
-        planned.extend(plan.map(|plan| (position, plan)));
+        let claims = observer.latest_claims();
+        let planned = plan_own(observer, options, &claims, &saved).await;
+        let failed = |error| Failure::Impossible(format!("group {}: {error}", saved.info.name()));
+        schedule.planned.push(planned.map_err(failed)?);
     }
-    for (_, info) in &unopened {
-        report_unopened(info);
+    for SavedGroup { info, .. } in &schedule.unopened {
+        eprintln!(
+            "error: group {} was not restored, because no reachable peer had opened it; once an \
+             application has, repeat the command with `{}` instead of `--all`",
+            info.name(),
+            argument(info.group(), info.name(), options.credentials)
+        );
     }
-    Ok(is_complete && unopened.is_empty())
+    Ok(schedule.unopened.is_empty())
 }
 
-async fn is_open(observer: &mut Observer, group: GroupId) -> bool {
-    observer.claims().await.iter().any(|it| it.group == group)
+fn unreadable(options: BackupOptions<'_>, error: &dyn std::fmt::Display) -> Failure {
+    let file = options.file.display();
+    Failure::Impossible(format!("failed to read the backup {file}: {error}"))
 }
 
-/// Returns the index of a group that a peer has opened, or `None` after [`OPEN_TIMEOUT`].
-async fn wait_until_any_is_open(observer: &mut Observer, groups: &[GroupId]) -> Option<usize> {
-    for _ in (0..OPEN_TIMEOUT.as_secs()).filter(|_| !groups.is_empty()) {
-        let claims = observer.claims().await;
-        let is_claimed = |group: &GroupId| claims.iter().any(|it| it.group == *group);
-        if let Some(index) = groups.iter().position(is_claimed) {
-            return Some(index);
+/// Opens the backup, or a temporary copy if the backup is in a pipe.
+///
+/// Safety: only the end of a backup shows whether it is void. A log stores the messages of a
+/// restore as they arrive, and would then refuse the complete backup that follows.
+async fn open(options: BackupOptions<'_>) -> Result<File, Failure> {
+    let failed = |error| unreadable(options, &error);
+    let pipe: Box<dyn AsyncRead + Send + Unpin> = if options.is_piped() {
+        Box::new(tokio::io::stdin())
+    } else {
+        let file = File::open(options.file).await.map_err(failed)?;
+        if file.metadata().await.map_err(failed)?.is_file() {
+            return Ok(file);
         }
-        observer.sleep(Duration::from_secs(1)).await;
+        Box::new(file)
+    };
+    if !options.yes && !options.dry_run {
+        let message = "a restore from a pipe cannot ask for confirmation; pass --yes";
+        return Err(Failure::Impossible(message.to_owned()));
     }
-    None
+    let directory = std::env::temp_dir();
+    let copy = async {
+        let path = directory.join(format!("smalti-{}.backup", Digest::random().short()));
+        let mut file = create_private(&path)?;
+        // The open file remains usable, and does not outlive the process.
+        std::fs::remove_file(path)?;
+        tokio::io::copy_buf(&mut BufReader::with_capacity(BUFFER_LEN, pipe), &mut file).await?;
+        file.rewind().await?;
+        Ok(file)
+    };
+    copy.await.map_err(|error: io::Error| {
+        Failure::Impossible(format!(
+            "failed to copy the backup from the pipe to {}: {error}; set TMPDIR to a directory \
+             with enough space, or restore from a file",
+            directory.display()
+        ))
+    })
 }
 
-fn report_unopened(info: &BackupInfo) {
-    let name = info.name();
-    eprintln!(
-        "error: group {name} was not restored, because no reachable peer had opened it; once an \
-         application has, repeat the command with `{name}` instead of `--all`"
-    );
-}
-
-/// Verifies the backups in a file, and returns the position and the description of each.
+/// Verifies the backups in a file, and returns those that are not void.
 async fn list_backups(
     file: &mut BufReader<File>,
-) -> Result<Vec<(u64, BackupInfo)>, Box<dyn std::error::Error + Send + Sync>> {
+    archive: &mut ArchiveReader,
+) -> Result<Vec<SavedGroup>, Box<dyn std::error::Error + Send + Sync>> {
     let mut backups = Vec::new();
-    let mut archive = ArchiveReader::default();
-    while archive.has_next(file).await? || backups.is_empty() {
+    while archive.has_next(file).await? {
         let position = file.stream_position().await?;
         let backup = Backup::open(&mut *file).await?;
         let info = backup.info().clone();
         if !info.events().is_empty() {
             eprintln!("verifying the backup of group {}", info.name());
         }
-        backup.verify().await?;
-        backups.push((position, info));
+        match backup.verify().await {
+            Ok(()) => backups.push(SavedGroup { position, info }),
+            Err(error) if error.downcast_ref() == Some(&BackupError::Void) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    if backups.is_empty() {
+        return Err("it has no complete backup".into());
     }
     Ok(backups)
 }
 
-/// Restores each backup as it arrives, and stops at the first failure.
-async fn restore_stream(
+/// Checks the `saved` groups and the other `groups` that the archive lists. Fails unless each one
+/// can be restored, is not open yet, or is omitted with `--except`.
+async fn plan_all(
     observer: &mut Observer,
     options: BackupOptions<'_>,
-    mut input: impl AsyncBufRead + Send + Unpin,
-) -> Result<bool, Failure> {
-    if !options.yes && !options.dry_run {
-        let message = "a restore from a pipe cannot ask for confirmation; pass --yes";
-        return Err(Failure::Impossible(message.to_owned()));
+    mut groups: BTreeMap<GroupId, Name>,
+    saved: Vec<SavedGroup>,
+) -> Result<Schedule, Failure> {
+    let saved = saved.into_iter().map(|it| (it.info.group(), it));
+    let mut saved: BTreeMap<GroupId, SavedGroup> = saved.collect();
+    groups.extend(saved.iter().map(|(id, it)| (*id, it.info.name().clone())));
+    let listed = groups.clone();
+    for text in options.except {
+        let selector = options.selector(text)?;
+        // Safety: after a typing error, the command would replace the group that was to be kept.
+        if !listed.iter().any(|(id, name)| selector.matches(*id, name)) {
+            return Err(Failure::Impossible(format!(
+                "--except {text} selects no group of the backup; check the kind and the secrets, \
+                 or pass the group's full id"
+            )));
+        }
+        groups.remove(&selector.id);
     }
-    let failed = |error| unreadable(options, &error);
-    let named = named_target(observer, options).await?;
-    let mut has_restored = false;
-    let mut is_complete = true;
-    let mut archive = ArchiveReader::default();
-    while !(has_restored && named.is_some())
-        && archive
-            .has_next(&mut input)
-            .await
-            .map_err(|error| unreadable(options, &error))?
-    {
-        let backup = Backup::open(&mut input).await.map_err(failed)?;
-        let info = backup.info();
-        let source = backup.info().group();
-        let plan = match &named {
-            Some(target) if target.group() != source && !target.is_pinned => None,
-            None if wait_until_any_is_open(observer, &[source]).await.is_none() => {
-                report_unopened(info);
-                is_complete = false;
-                None
+    let claims = observer.claims().await;
+    let mut schedule = Schedule::default();
+    let mut reasons = String::new();
+    let mut refused = Vec::new();
+    for (id, name) in &groups {
+        let planned = match saved.remove(id) {
+            None => Err(Failure::Impossible(
+                "the backup lacks this group".to_owned(),
+            )),
+            Some(saved) if claims.iter().any(|it| it.group == *id) => {
+                plan_own(observer, options, &claims, &saved).await
             }
-            _ => plan(observer, options, named.clone(), info).await?,
+            Some(saved) => {
+                print_line(&format!(
+                    "group {name} will be restored if an application opens it after the other groups."
+                ))?;
+                schedule.unopened.push(saved);
+                continue;
+            }
         };
-        has_restored |= plan.is_some();
-        match plan.filter(|_| !options.dry_run) {
-            Some(destination) => is_complete &= send(observer, &destination, backup).await?,
-            None => backup.verify().await.map_err(failed)?,
-        }
-    }
-    if !has_restored {
-        let message = "the input has no backup of a selected group; to restore into another group, \
-                       pass its full id or its secret";
-        return Err(Failure::Impossible(message.to_owned()));
-    }
-    if options.dry_run {
-        print_line("dry run: nothing was changed")?;
-    }
-    Ok(is_complete)
-}
-
-async fn named_target(
-    observer: &mut Observer,
-    options: BackupOptions<'_>,
-) -> Result<Option<Target>, Failure> {
-    match options.group {
-        Some(group) => Ok(Some(
-            Target::find(observer, group, options.credentials).await?,
-        )),
-        None => Ok(None),
-    }
-}
-
-/// Prints the effect of restoring a backup into the `named` group, or else into its own group.
-/// Returns `None` if the credentials do not permit the latter.
-async fn plan(
-    observer: &mut Observer,
-    options: BackupOptions<'_>,
-    named: Option<Target>,
-    info: &BackupInfo,
-) -> Result<Option<Destination>, Failure> {
-    let source = info.group();
-    let of = info.name();
-    let is_named = named.is_some();
-    let target = if let Some(target) = named {
-        target
-    } else {
-        let claims = observer.latest_claims();
-        match Target::among(observer, &claims, &source.to_string(), options.credentials).await? {
-            Ok(target) => target,
-            Err(denial) => {
-                eprintln!("warning: skipping group {of}: {denial}");
-                return Ok(None);
+        match planned {
+            Ok(destination) => schedule.planned.push(destination),
+            Err(failure) => {
+                // Writing to a string cannot fail.
+                let _ = write!(reasons, "\n  {}: {failure}", options.describe(*id, name));
+                refused.push(argument(*id, name, options.credentials));
             }
         }
-    };
-    let target = check_tickets(target)?;
-    // To restore into a group other than the one that was backed up, the user must select it by id
-    // or by key. A name is not enough, because any peer can create a group with that name and would
-    // then receive all data in the backup.
-    if source != target.group() && !target.is_pinned {
-        let target = target.group();
+    }
+    if !refused.is_empty() {
+        if refused.len() < groups.len() {
+            reasons += "\nTo restore only the other groups, as after an interrupted restore, run \
+                        with the same options:\n  ";
+            reasons += &command_without(options, &refused);
+        }
         return Err(Failure::Impossible(format!(
-            "the backup is of group {source}, but this name refers to group {target}; to restore \
-             into another group, pass its full id or its secret"
+            "nothing was changed, because these groups cannot be restored:{reasons}"
         )));
     }
+    if schedule.planned.is_empty() {
+        let message = "no reachable peer has opened a selected group of this backup";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
+    Ok(schedule)
+}
+
+/// Returns the command line that also omits the `refused` groups.
+fn command_without(options: BackupOptions<'_>, refused: &[String]) -> String {
+    let quoted = |text: &str| {
+        if is_shell_word(text) {
+            text.to_owned()
+        } else {
+            format!("'{}'", text.replace('\'', r"'\''"))
+        }
+    };
+    let file = quoted(&options.file.to_string_lossy());
+    let except = options.except.iter().chain(refused);
+    let except = except.map(|it| format!("--except {}", quoted(it)));
+    let except = Vec::from_iter(except).join(" ");
+    format!("smalti group restore --all {file} {except}")
+}
+
+/// Removes a group that a peer has opened from `unopened`. Returns `None` after [`OPEN_TIMEOUT`].
+async fn take_opened(
+    observer: &mut Observer,
+    unopened: &mut Vec<SavedGroup>,
+) -> Option<SavedGroup> {
+    if unopened.is_empty() {
+        return None;
+    }
+    for _ in 0..OPEN_TIMEOUT.as_secs() {
+        let claims = observer.claims().await;
+        let is_open = |saved: &SavedGroup| claims.iter().any(|it| it.group == saved.info.group());
+        if let Some(index) = unopened.iter().position(is_open) {
+            return Some(unopened.remove(index));
+        }
+        observer.sleep(Duration::from_secs(1)).await;
+    }
+    None
+}
+
+/// Plans the restore of a backup into the group from which it was taken.
+async fn plan_own(
+    observer: &mut Observer,
+    options: BackupOptions<'_>,
+    claims: &[Claim],
+    saved: &SavedGroup,
+) -> Result<Destination, Failure> {
+    let selector = saved.info.group().into();
+    let target = Target::among(observer, claims, &selector, options.credentials).await?;
+    plan(observer, target, saved).await
+}
+
+/// Checks that a backup can be restored into `target`, and prints the effect.
+async fn plan(
+    observer: &mut Observer,
+    target: Target,
+    SavedGroup { position, info }: &SavedGroup,
+) -> Result<Destination, Failure> {
+    let target = check_tickets(target)?;
     let report = target.observe(observer).await;
     let group = find(&report, target.group()).map_err(Failure::Impossible)?;
     let name = group.name.clone();
     let is_restoring = group.members.iter().any(|it| it.reports("restoring"));
-    let end = group.log.as_ref().map_or(0, |log| log.offsets.end);
-    if end > 0 && !is_restoring {
-        // A restored log never has the generation that was backed up.
-        if is_named || group.generation == Some(info.version().generation) {
-            let error = BackupError::HasMessages;
-            return Err(Failure::Impossible(format!("group {name}: {error}")));
-        }
-        print_line(&format!(
-            "log {name} already has messages, and will not be changed."
-        ))?;
-        let step = Step::Skip {
-            is_restored: end == info.events().end,
-        };
-        return Ok(Some(Destination { target, name, step }));
+    if group.log.as_ref().is_some_and(|log| log.offsets.end > 0) && !is_restoring {
+        return Err(Failure::Impossible(
+            "the log already has messages; to replace it, delete it and open it again".to_owned(),
+        ));
     }
+    let is_passive = |peer| group.members.iter().any(|it| it.peer == peer && it.passive);
     let peer = match (leader(group), candidate(group)) {
         (Err(_), Ok(peer)) if group.voters.is_empty() => {
             let short = peer.short();
             print_line(&format!(
                 "peer {short} creates group {name} from the backup."
             ))?;
-            peer
+            Ok(peer)
         }
-        (leader, _) => leader.map_err(Failure::Impossible)?,
+        // A passive member would refuse the backup, possibly after other groups have changed.
+        (Ok(leader), _) if is_passive(leader) => active_member(group),
+        (leader, _) => leader,
     };
+    let peer = peer.map_err(Failure::Impossible)?;
     print_line(&effect(&name, info, observer.wall()))?;
+    if info.group() != group.id {
+        print_line(
+            "warning: the backup is of another group, which has another name or other secrets",
+        )?;
+    }
     if info.omits_events() {
         print_line(OMITTED_EVENTS)?;
     }
-    let step = Step::SendTo(peer);
-    Ok(Some(Destination { target, name, step }))
+    Ok(Destination {
+        position: *position,
+        target,
+        name,
+        peer,
+    })
 }
 
-/// Consumes `backup`, and returns whether the group has its contents.
 async fn send(
     observer: &Observer,
-    Destination { target, name, step }: &Destination,
+    Destination {
+        target, name, peer, ..
+    }: &Destination,
     backup: Backup<'_>,
-) -> Result<bool, Failure> {
-    let peer = match step {
-        Step::SendTo(peer) => peer,
-        Step::Skip { is_restored } => {
-            let failed = |error| Failure::Impossible(format!("group {name}: {error}"));
-            backup.verify().await.map_err(failed)?;
-            if *is_restored {
-                print_line(&format!(
-                    "done: log {name} already has the backup's offsets"
-                ))?;
-            } else {
-                eprintln!("error: {}", failed(BackupError::HasMessages.into()));
-            }
-            return Ok(*is_restored);
-        }
-    };
+) -> Result<(), Failure> {
     let mut progress = Progress::new("sent");
     let update = move |bytes| progress.update(bytes);
     let restored =
@@ -349,8 +370,7 @@ async fn send(
         .map_err(Failure::Impossible)?;
     print_line(&format!(
         "done: group {name} is restored; lagging members will catch up"
-    ))?;
-    Ok(true)
+    ))
 }
 
 /// Describes the effect of a restore for the operator.

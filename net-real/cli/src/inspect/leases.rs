@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::Deserialize;
-use smalti::{Consistency, PeerId};
+use smalti::{Consistency, GroupId, PeerId};
 use smalti_base::text::escape_within;
 use smalti_base::value::{decode, to_json};
 use smalti_core::internal::raw::{CollectionKind, RawClient, RowQuery};
@@ -37,11 +37,10 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
     let groups = groups.iter_mut();
     let groups = groups.filter(|it| it.collection == Some(CollectionKind::Leases));
     join_all(groups.map(|group| async move {
-        let id = group.id.to_string();
         let mut leases = Leases::default();
         let has_leader = group.leader.is_some();
         let result = smalti::select! {
-            result = read(observer, &id, has_leader, credentials, &mut leases.held) => result,
+            result = read(observer, group.id, has_leader, credentials, &mut leases.held) => result,
             () = observer.sleep(TIMEOUT) => Err(Failure::Impossible("timed out".to_owned())),
         };
         match result {
@@ -56,7 +55,7 @@ pub(super) async fn add(observer: &Observer, credentials: &Credentials, groups: 
 /// Appends the held leases to `held`, and returns whether the list is complete.
 async fn read(
     observer: &Observer,
-    group: &str,
+    group: GroupId,
     has_leader: bool,
     credentials: &Credentials,
     held: &mut Vec<Lease>,
@@ -65,7 +64,14 @@ async fn read(
     if !has_leader {
         return Ok(false);
     }
-    let gateway = source::connect(observer, group, credentials, Consistency::Strong).await?;
+    let gateway = source::connect(
+        observer,
+        &group.short(),
+        &group.into(),
+        credentials,
+        Consistency::Strong,
+    )
+    .await?;
     let Some(client) = RawClient::new(&gateway) else {
         return Ok(false);
     };

@@ -407,7 +407,6 @@ no problems
             log: None,
             retention: smalti::logs::Retention::default(),
             tolerates: 0,
-            generation: None,
             discarded: 0,
             replicas: 3,
             under_replicated: false,

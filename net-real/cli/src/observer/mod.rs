@@ -29,7 +29,7 @@ pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Repo
 use self::report::{InspectionResponses, Names};
 use crate::Failure;
 use crate::args::ObserverArguments;
-use crate::group::select;
+use crate::group::{GroupKind, search};
 use crate::node::{configure, runtime};
 
 /// The time without membership changes after which discovery is considered settled. A join takes
@@ -60,6 +60,8 @@ pub(crate) struct Observer {
     names: Vec<String>,
     /// Whether discovery settled before the timeout.
     has_settled: bool,
+    /// The peer through which this node has joined the network.
+    bootstrap_peer: PeerId,
     latest: InspectionRound,
 }
 
@@ -68,6 +70,7 @@ pub(crate) struct Observer {
 pub(crate) struct Claim {
     pub(crate) peer: PeerId,
     pub(crate) group: GroupId,
+    pub(crate) kind: GroupKind,
     pub(crate) name: Name,
 }
 
@@ -85,11 +88,37 @@ impl InspectionRound {
             answer.groups.iter().map(|it| Claim {
                 peer: *peer,
                 group: it.group,
+                kind: GroupKind::of(it),
                 name: it.name.clone(),
             })
         });
         claims.collect()
     }
+}
+
+/// Returns the durable groups that the bootstrap peers of `peer` have registered. Returns `None`
+/// unless half of them have responded, one of which has each registration.
+///
+/// Safety: any node can claim to be a bootstrap peer. Such nodes could otherwise outvote the
+/// real ones, and hide an unreachable group from a backup.
+fn registered(
+    answers: &BTreeMap<PeerId, Inspection>,
+    peer: PeerId,
+) -> Option<BTreeMap<GroupId, Name>> {
+    let listed = &answers.get(&peer)?.bootstrap_peers;
+    let registrars = listed.iter().filter_map(|it| answers.get(it.as_ref()?));
+    let registrars: Vec<_> = registrars.filter(|it| it.is_bootstrap_peer).collect();
+    // A minority of the bootstrap peers may have missed a deletion.
+    let count = |id| {
+        registrars
+            .iter()
+            .filter(|it| it.registered.contains_key(id))
+            .count()
+    };
+    let groups = registrars.iter().flat_map(|it| &it.registered);
+    let groups = groups.filter(|(id, _)| 2 * count(*id) >= registrars.len());
+    let groups = groups.map(|(id, name)| (*id, name.clone()));
+    (2 * registrars.len() >= listed.len().max(1)).then(|| groups.collect())
 }
 
 /// Joins a network and runs `task` with the observer.
@@ -164,15 +193,14 @@ impl Observer {
         group: Option<&str>,
     ) -> Result<Self, Failure> {
         let deadline = runtime.now() + arguments.timeout;
-        join(&network, &runtime, deadline, arguments).await?;
+        let bootstrap_peer = join(&network, &runtime, deadline, arguments).await?;
         let mut members = None;
         // A bootstrap peer has sent its whole catalog, but the DHT may have found only one peer.
-        // Safety: the members of all groups in that catalog are inspected, so that an impostor's
-        // group makes the name ambiguous. Other peers are skipped, because each command would
-        // otherwise dial every client, and wait for those that have crashed.
+        // Only the members of groups are inspected, because each command would otherwise dial every
+        // client, and wait for those that have crashed.
         if let Some(group) = group.filter(|_| !arguments.common.dht) {
             let round = inspect_peers(&network, &runtime, None, has_groups).await;
-            members = select(&round.claims(), group).is_ok().then_some(round);
+            members = search(&round.claims(), group).is_ok().then_some(round);
         }
         let (has_settled, latest) = match members {
             Some(round) => (false, round),
@@ -186,6 +214,7 @@ impl Observer {
             runtime,
             names: arguments.label.clone(),
             has_settled,
+            bootstrap_peer,
             latest,
         })
     }
@@ -218,27 +247,10 @@ impl Observer {
         self.latest.claims()
     }
 
-    /// Returns the durable groups according to the latest inspection, each with its name. Returns
-    /// `None` unless half of the bootstrap peers have responded, one of which has each
-    /// registration.
+    /// Returns the durable groups according to the latest inspection, each with its name, or `None`
+    /// if too few bootstrap peers have responded.
     pub(crate) fn registered(&self) -> Option<BTreeMap<GroupId, Name>> {
-        let answers = self.latest.answers.values();
-        let registrars: Vec<_> = answers.filter(|it| it.bootstrap_peers.is_some()).collect();
-        let listed = registrars
-            .iter()
-            .filter_map(|it| it.bootstrap_peers)
-            .max()?;
-        // A minority of the bootstrap peers may have missed a deletion.
-        let count = |id| {
-            registrars
-                .iter()
-                .filter(|it| it.registered.contains_key(id))
-                .count()
-        };
-        let groups = registrars.iter().flat_map(|it| &it.registered);
-        let groups = groups.filter(|(id, _)| 2 * count(*id) >= registrars.len());
-        let groups = groups.map(|(id, name)| (*id, name.clone()));
-        (2 * registrars.len() >= listed as usize).then(|| groups.collect())
+        registered(&self.latest.answers, self.bootstrap_peer)
     }
 
     /// Inspects all peers, and ignores the group reports for which `is_included` returns `false`.
@@ -334,17 +346,21 @@ async fn inspect_peers(
     }
 }
 
-/// Fetches the catalog from the first bootstrap peer that answers, or waits for a DHT peer.
+/// Fetches the catalog from the first bootstrap peer that answers, or waits for a DHT peer. Returns
+/// that peer.
 async fn join(
     network: &Network,
     runtime: &QuicRuntime,
     deadline: Instant,
     arguments: &ObserverArguments,
-) -> Result<(), Failure> {
+) -> Result<PeerId, Failure> {
     // The attempts are concurrent, so that a failed bootstrap peer does not delay the command.
     let attempts = arguments.bootstrap.iter().map(async |peer| {
         let error = smalti::select! {
-            synced = sync_with(network, peer) => synced.err()?,
+            synced = sync_with(network, peer) => match synced {
+                Ok(id) => return Ok(id),
+                Err(error) => error,
+            },
             () = runtime.sleep_until(deadline, "inspect") => "timed out".to_owned(),
         };
         let reason = dial(peer).await.err().unwrap_or_else(|| {
@@ -353,24 +369,25 @@ async fn join(
                  name and the network secret"
             )
         });
-        Some(format!("{peer}: {reason}"))
+        Err(format!("{peer}: {reason}"))
     });
     let mut attempts = FuturesUnordered::from_iter(attempts);
     let mut reasons = Vec::new();
-    while let Some(failure) = attempts.next().await {
-        match failure {
-            Some(reason) => reasons.push(reason),
-            None => return Ok(()),
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Ok(peer) => return Ok(peer),
+            Err(reason) => reasons.push(reason),
         }
     }
     if arguments.common.dht {
         let mut catalog = network.discovery().catalog_watch();
-        let is_found = smalti::select! {
-            found = catalog.wait_for(|it| lasting_peers(it).next().is_some()) => found.is_ok(),
-            () = runtime.sleep_until(deadline, "DHT") => false,
+        let first = |catalog: &Catalog| lasting_peers(catalog).next().map(|it| *it.id());
+        let found = smalti::select! {
+            found = catalog.wait_for(|it| first(it).is_some()) => found.ok(),
+            () = runtime.sleep_until(deadline, "DHT") => None,
         };
-        if is_found {
-            return Ok(());
+        if let Some(peer) = found.as_ref().and_then(first) {
+            return Ok(peer);
         }
         reasons.push(
             "no peer was found in the DHT; check the network name and secret, and that the nodes \
@@ -387,7 +404,7 @@ async fn join(
 }
 
 /// Fetches the catalog of `peer`, which must prove the network secret if there is one.
-async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String> {
+async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<PeerId, String> {
     let id = match peer.id {
         Some(id) => id,
         None => dial(peer).await?,
@@ -398,7 +415,7 @@ async fn sync_with(network: &Network, peer: &BootstrapPeer) -> Result<(), String
         hosts: peer.hosts.clone(),
     };
     let synced = network.discovery().sync_with(peer).await;
-    synced.map_err(|error| error.to_string())
+    synced.map(|()| id).map_err(|error| error.to_string())
 }
 
 /// Dials a peer from a plain endpoint, without a node. Returns the id of the peer that responds, or

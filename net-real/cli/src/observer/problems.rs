@@ -6,6 +6,7 @@ use smalti::PeerId;
 use smalti::groups::Unavailable;
 
 use super::{Group, Member, Peer, Report};
+use crate::group::{Credentials, argument};
 
 /// The number of entries by which a member may lag before it is reported as a problem.
 const BEHIND_MAX: u64 = 10_000;
@@ -41,7 +42,7 @@ impl Report {
             .iter()
             .filter(|peer| peer.disk.is_some_and(|it| it.is_full));
         let full: BTreeSet<PeerId> = full.map(|peer| peer.id).collect();
-        let mut causes: BTreeMap<String, (BTreeSet<String>, BTreeSet<String>)> = BTreeMap::new();
+        let mut causes: BTreeMap<String, (Vec<&Group>, BTreeSet<String>)> = BTreeMap::new();
         for group in &self.groups {
             for member in &group.members {
                 let has_full_disk = member.reports("disk_full") && full.contains(&member.peer);
@@ -50,13 +51,15 @@ impl Report {
                 }
                 if let Some(cause) = group.member_problem(member) {
                     let (groups, peers) = causes.entry(cause).or_default();
-                    groups.insert(group.name.to_string());
+                    groups.push(group);
                     peers.insert(member.peer.short());
                 }
             }
         }
         causes.into_iter().map(|(cause, (groups, peers))| {
-            format!("{} on {}: {cause}", counted("group", groups), list(peers))
+            let cause = complete_commands(&cause, &groups);
+            let names = groups.iter().map(|it| it.name.to_string()).collect();
+            format!("{} on {}: {cause}", counted("group", names), list(peers))
         })
     }
 }
@@ -82,12 +85,35 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
     for (effect, groups) in effects.into_iter().rev() {
         parts.push(format!("{effect} {}", counted("group", groups)));
     }
-    let remedy = if affected.iter().any(|it| it.missing.is_some()) {
-        Unavailable::QuorumLost(down.iter().copied().collect()).remedy()
+    let lost = Vec::from_iter(affected.iter().copied().filter(|it| it.missing.is_some()));
+    let remedy = if lost.is_empty() {
+        "restart, reconnect or replace the affected nodes".to_owned()
     } else {
-        "restart, reconnect or replace the affected nodes"
+        let remedy = Unavailable::QuorumLost(down.iter().copied().collect()).remedy();
+        complete_commands(remedy, &lost)
     };
     Some(format!("{}; {remedy}", parts.join("; ")))
+}
+
+/// Replaces each `smalti group` command in `text` with one command for each of the `groups`. The
+/// library's advice omits the group, or has the placeholder `GROUP`.
+fn complete_commands(text: &str, groups: &[&Group]) -> String {
+    const START: &str = "`smalti group ";
+    let mut parts = text.split(START);
+    let mut completed = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (command, after) = part.split_once('`').unwrap_or((part, ""));
+        let (action, rest) = command.split_at(command.find(' ').unwrap_or(command.len()));
+        let rest = match rest.strip_prefix(" GROUP").unwrap_or(rest) {
+            "" if action == "restore" => " FILE",
+            rest => rest,
+        };
+        let groups = BTreeMap::from_iter(groups.iter().map(|it| (it.id, it)));
+        let command = |group: &&Group| format!("{START}{action} {}{rest}`", group.argument());
+        completed += &list(groups.into_values().map(command).collect());
+        completed += after;
+    }
+    completed
 }
 
 fn disk_problem(peer: &Peer) -> Option<String> {
@@ -112,6 +138,12 @@ impl Member {
 }
 
 impl Group {
+    /// Returns the argument that selects this group in a command. It is the full id if the group
+    /// has secrets, which a named operator may lack.
+    fn argument(&self) -> String {
+        argument(self.id, &self.name, &Credentials::default())
+    }
+
     /// Returns whether the nodes in `down` explain the group's lost quorum or missing replica.
     fn is_affected_by(&self, down: &BTreeSet<PeerId>) -> bool {
         match &self.missing {
@@ -125,7 +157,8 @@ impl Group {
         let name = &self.name;
         if let Some(missing) = self.missing.as_deref() {
             let lost = Unavailable::QuorumLost(missing.into());
-            return Some(format!("group {name}: {lost}; {}", lost.remedy()));
+            let remedy = complete_commands(lost.remedy(), &[self]);
+            return Some(format!("group {name}: {lost}; {remedy}"));
         }
         self.under_replicated.then(|| {
             format!(
@@ -167,16 +200,18 @@ impl Group {
         let dead_letters = dead_letters.map(move |(of, it)| {
             format!(
                 "log {name}: consumer group {of} has dead letters ({}); run \
-                 `smalti log dead-letters {name}`",
-                it.dead_letters
+                 `smalti log dead-letters {}`",
+                it.dead_letters,
+                self.argument()
             )
         });
         let blocking = self.log.iter().flat_map(|log| &log.blocking_consumer_group);
         dead_letters.chain(blocking.map(move |of| {
+            let log = self.argument();
             format!(
                 "log {name}: too many messages wait for a key in consumer group {of}, which delays \
-                 other keys; find the key with `smalti log blocking-key {name} {of}`, and process \
-                 its messages or run `smalti log discard`"
+                 other keys; find the key with `smalti log blocking-key {log} {of}`, and process \
+                 its messages or run `smalti log discard {log} {of} KEY`"
             )
         }))
     }
@@ -227,7 +262,6 @@ mod tests {
             term: 1,
             committed: 1,
             commits_per_s: 0.0,
-            generation: None,
             discarded: 0,
             voters: (1..=3).map(id).collect(),
             missing: (running == 1).then(|| vec![id(2), id(3)]),
@@ -331,6 +365,22 @@ mod tests {
         let problems = report.find_problems().join("\n");
         assert!(problems.contains("first free up space"), "{problems}");
         assert!(!problems.contains("network"), "{problems}");
+    }
+
+    #[test]
+    fn the_commands_of_a_remedy_select_their_groups() {
+        let mut report = report(1);
+        report.groups[0].id = smalti::GroupKey::named("orders").group_id(None);
+        let prices = report.groups[1].id;
+        let problem = report.find_problems().remove(0);
+        let end =
+            format!("run `smalti group recover {prices}`, `smalti group recover group:orders`");
+        assert!(problem.ends_with(&end), "{problem}");
+        let advice = "`smalti group restore` or `smalti group skip GROUP 7@2`.";
+        assert_eq!(
+            complete_commands(advice, &[&report.groups[0]]),
+            "`smalti group restore group:orders FILE` or `smalti group skip group:orders 7@2`."
+        );
     }
 
     #[test]

@@ -134,8 +134,6 @@ pub(crate) struct Group {
     pub(crate) committed: u64,
     /// The number of Raft entries that are committed per second. An entry can hold many writes.
     pub(crate) commits_per_s: f64,
-    #[serde(skip)]
-    pub(crate) generation: Option<smalti::groups::Generation>,
     /// The number of entries that suspended members have discarded, and that no member has.
     #[serde(skip)]
     pub(crate) discarded: u64,
@@ -440,6 +438,9 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
                 it.unavailable.is_none() && it.generation == latest.generation
             })
         };
+        // A passive member has no statistics.
+        let logs = members.iter().filter(|(_, it)| it.log.is_some());
+        let log = logs.max_by_key(|(_, it)| freshness(it));
         let healthy = latest.voters.iter().filter(is_healthy).count();
         let members = members.iter().map(|(peer, it)| Member {
             peer: *peer,
@@ -468,12 +469,11 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             term: latest.term.0,
             committed,
             commits_per_s: commits as f64 / answers.interval.as_secs_f64().max(0.001),
-            generation: latest.generation,
             discarded: written.map_or(0, |written| written.0.saturating_sub(last)),
             voters: latest.voters.to_vec(),
             missing: latest.missing.as_ref().map(|missing| missing.to_vec()),
             collection: raw::collection_kind(latest),
-            log: latest.log.clone(),
+            log: log.and_then(|(_, it)| it.log.clone()),
             retention: latest.retention,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
             replicas: latest.replicas,

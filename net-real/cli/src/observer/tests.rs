@@ -1,4 +1,5 @@
-//! Renders inspections in which every string is hostile, including those of future fields.
+//! Tests with the inspections of hostile peers. Every string is hostile, including those of future
+//! fields.
 
 #[path = "../../../../net-sim/tests/formats/sampler.rs"]
 #[expect(dead_code, reason = "these tests only generate samples")]
@@ -83,7 +84,7 @@ async fn no_string_of_an_inspection_is_printed_unescaped() {
             let table = report.to_table();
             assert_printable(&table);
             assert!(table.contains(&escape(HOSTILE)), "{table}");
-            assert_printable(&select(&round.claims(), "other").unwrap_err());
+            assert_printable(&search(&round.claims(), "other").unwrap_err());
 
             let json = report.to_json();
             assert_printable(&json);
@@ -95,4 +96,21 @@ async fn no_string_of_an_inspection_is_printed_unescaped() {
     }
     network.shutdown().await;
     peer.shutdown().await;
+}
+
+#[test]
+fn only_listed_bootstrap_peers_tell_which_groups_are_registered() {
+    let peer = |byte| PeerId::from_bytes([byte; 32]);
+    let mut liar = Inspection::default();
+    liar.is_bootstrap_peer = true;
+    let mut answers = BTreeMap::from_iter((1..9).map(|byte| (peer(byte), liar.clone())));
+    let groups = BTreeMap::from([(GroupId::from("prices"), Name::from("prices"))]);
+    for byte in [1, 2] {
+        let real = answers.get_mut(&peer(byte)).unwrap();
+        real.bootstrap_peers = vec![Some(peer(1)), Some(peer(2)), None];
+        real.registered = groups.clone();
+    }
+    assert_eq!(registered(&answers, peer(1)), Some(groups));
+    answers.remove(&peer(2));
+    assert_eq!(registered(&answers, peer(1)), None);
 }

@@ -1,7 +1,7 @@
 //! The credentials that `smalti group` presents, and the proofs that it requires from members.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use smalti::collections::{CollectionConfig, Map};
+use smalti::collections::{CollectionConfig, Map, Set};
 use smalti::groups::{GroupKey, Storage, WriteKey};
 use smalti::logs::Log;
 use smalti::streams::Start;
@@ -9,6 +9,7 @@ use smalti::tickets::{Jwt, JwtTicketBuilder, SigningKey, Ticket};
 use smalti::{Network, NetworkBuilder, PeerId, SecretKey};
 
 use crate::command::{LISTEN, Scratch, bounded, smalti};
+use crate::data::fails;
 
 pub(crate) const NETWORK: &str = "authorization";
 pub(crate) const OPERATOR: &str = "the key of the operator, which is long enough";
@@ -84,7 +85,7 @@ async fn a_command_names_the_missing_key() {
     let closed = Map::<u8, u8>::builder(&node, "closed")
         .with_config(config)
         .online_writer();
-    let _closed = closed.await.unwrap();
+    let closed = closed.await.unwrap();
     let plain = node.groups().with_key(GroupKey::from_secret(&secret));
     let plain = plain.with_name("plain").join().await.unwrap();
     plain.when().online().await.expect("still running");
@@ -92,12 +93,19 @@ async fn a_command_names_the_missing_key() {
     let named = node.groups().with_key(GroupKey::named("named")).join();
     let _named = named.await.unwrap();
 
-    operator.expect("backup open 1", 0, "done").await;
-    operator.expect("backup named 3", 0, "done").await;
-    let command = "backup plain 2 --group-secret-file secret";
+    operator.expect("backup map:open 1", 0, "done").await;
+    operator.expect("backup group:named 3", 0, "done").await;
+    let command = "backup group:plain 2 --group-secret-file secret";
     operator.expect(command, 0, "done").await;
-    operator.expect("delete closed", 1, "--group-secret").await;
-    let command = "delete closed --group-secret-file secret";
+    // The id of this group depends only on the secret.
+    let command = "delete group:other --group-secret-file secret";
+    operator.expect(command, 1, "a group 'other'").await;
+    let by_id = format!("delete {}", closed.group_id());
+    operator.expect(&by_id, 1, "--group-secret").await;
+    operator
+        .expect("delete map:closed", 1, "--group-secret")
+        .await;
+    let command = "delete map:closed --group-secret-file secret";
     operator.expect(command, 1, "--write-key").await;
     let command = format!("{command} --write-key {write_key}");
     operator.expect(&command, 0, "is deleted").await;
@@ -128,13 +136,13 @@ async fn a_false_leader_receives_no_backup() {
     synced.await.unwrap();
 
     let operator = Operator::new("false-leader", &owner);
-    let command = "backup prices file --ticket-file token";
+    let command = "backup map:prices file --ticket-file token";
     operator.expect(command, 1, "--ticket-key").await;
     let options = "--ticket-file token --ticket-key issuer.pub --ticket-audience shop";
-    let command = format!("backup prices file {options}");
+    let command = format!("backup map:prices file {options}");
     operator.expect(&command, 0, "ignoring the report").await;
     real.insert(1, 2).await.unwrap();
-    let command = format!("restore prices file {options}");
+    let command = format!("restore map:prices file {options}");
     operator.expect(&command, 0, "done").await;
     assert_eq!(real.strong().await.unwrap().get(&1), Some(&1));
     assert_eq!(fake.get(&1), None);
@@ -143,79 +151,80 @@ async fn a_false_leader_receives_no_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_with_the_same_name_receives_no_backup() {
+async fn no_command_changes_the_namesake_of_an_unreachable_group() {
     let node = node().build().await.unwrap();
     let operator = Operator::new("same-name", &node);
-    let secret = "07".repeat(32);
-    let config = CollectionConfig::default().with_secret(GroupKey::from_secret(&secret));
-    let real = Map::<u8, u8>::builder(&node, "prices")
-        .with_config(config)
-        .online_writer();
-    let real = real.await.unwrap();
-    real.insert(1, 1).await.unwrap();
-    let fake = Map::<u8, u8>::builder(&node, "prices")
-        .online_writer()
-        .await
-        .unwrap();
-
-    let with_secret = |command: &str| format!("{command} prices file --group-secret {secret}");
-    let backup = format!("backup {} file --group-secret {secret}", real.group_id());
-    operator.expect(&backup, 0, "done").await;
-    let restore = "restore prices file";
-    operator.expect(restore, 1, "several groups").await;
-    real.delete().await.unwrap();
-    operator.expect(restore, 1, "the backup is of group").await;
-    let by_prefix = format!("restore {} file", fake.group_id().short());
-    operator.expect(&by_prefix, 1, "its full id").await;
-    operator
-        .expect(&with_secret("restore"), 1, "no writer")
-        .await;
-    assert_eq!(fake.get(&1), None);
-    node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_readers_group_with_the_same_name_and_secret_is_not_selected() {
-    let node = node().build().await.unwrap();
-    let operator = Operator::new("same-secret", &node);
     let reader = CollectionConfig::default().with_secret(GroupKey::from_bytes([7; 32]));
     let writer = reader
         .clone()
         .with_write_secret(WriteKey::from_bytes([8; 32]));
     let open = |config| Map::<u8, u8>::builder(&node, "prices").with_config(config);
-    let real = open(writer).online_writer().await.unwrap();
-    let fake = open(reader).online_writer().await.unwrap();
+    let real = open(writer.clone()).online_writer().await.unwrap();
+    real.insert(1, 1).await.unwrap();
+    let public = open(CollectionConfig::default())
+        .online_writer()
+        .await
+        .unwrap();
+    let of_reader = open(reader).online_writer().await.unwrap();
+    let set = Set::<u8>::builder(&node, "prices").with_config(writer);
+    let set = set.online_writer().await.unwrap();
 
-    let delete = format!("delete prices --group-secret {}", "07".repeat(32));
-    operator.expect(&delete, 1, "several groups").await;
-    let delete = format!("{delete} --write-key {}", "08".repeat(32));
-    operator.expect(&delete, 0, "is deleted").await;
-    assert!(real.strong().await.is_err() && fake.strong().await.is_ok());
+    let keys = format!(
+        "--group-secret {} --write-key {}",
+        "07".repeat(32),
+        "08".repeat(32)
+    );
+    operator
+        .expect(&format!("backup map:prices file {keys}"), 0, "done")
+        .await;
+    operator
+        .expect(&format!("delete map:prices {keys}"), 0, "is deleted")
+        .await;
+    for command in ["delete map:prices", "restore map:prices file"] {
+        operator
+            .expect(&format!("{command} {keys}"), 1, "error: no ")
+            .await;
+    }
+    fails(&node, &format!("put map:prices 1 1 {keys}"), "error: no ").await;
+    for name in ["prices".to_owned(), public.group_id().short()] {
+        operator
+            .expect(&format!("delete {name}"), 1, "pass KIND:NAME")
+            .await;
+    }
+    assert!(public.strong().await.unwrap().is_empty());
+    assert!(of_reader.strong().await.unwrap().is_empty());
+    assert!(set.strong().await.unwrap().is_empty());
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_false_name_does_not_omit_a_group_from_a_backup() {
-    let first = node().build().await.unwrap();
-    let second = node().with_bootstrap(first.local().addr());
-    let second = second.build().await.unwrap();
-    // The report of the node with the larger id is the last one.
-    let mut nodes = [&first, &second];
-    nodes.sort_by_key(|it| it.local().id());
-    let key = || GroupKey::from_bytes([7; 32]);
-    let join = |node: &Network, name| node.groups().with_key(key()).with_name(name).join();
-    let (real, renamed) = tokio::join!(join(nodes[0], "prices"), join(nodes[1], "cache"));
-    let members = [real.unwrap(), renamed.unwrap()];
-    for member in &members {
-        bounded(async { member.when().online().await.unwrap() }).await;
-    }
-    let operator = Operator::new("false-name", &first);
-    let backup = format!(
-        "backup --all file --except cache --group-secret {}",
-        "07".repeat(32)
-    );
-    operator.expect(&backup, 0, "written up to log index").await;
-    tokio::join!(first.shutdown(), second.shutdown());
+async fn a_denied_group_fails_a_command_for_all_groups() {
+    let node = node().build().await.unwrap();
+    let operator = Operator::new("denied", &node);
+    let open = Map::<u8, u8>::builder(&node, "open").online_writer();
+    let open = open.await.unwrap();
+    let config = CollectionConfig::default().with_secret(GroupKey::from_bytes([7; 32]));
+    let closed = Map::<u8, u8>::builder(&node, "closed").with_config(config);
+    let closed = closed.online_writer().await.unwrap();
+    let id = closed.group_id();
+    operator
+        .expect("backup --all 1", 1, &format!("group closed ({id})"))
+        .await;
+    operator
+        .expect(&format!("backup --all 2 --except {id}"), 0, "done")
+        .await;
+    let backup = format!("backup map:closed 3 --group-secret {}", "07".repeat(32));
+    operator.expect(&backup, 0, "done").await;
+    let file = |name| operator.directory.0.join(name);
+    let both = ["2", "3"].map(|name| std::fs::read(file(name)).unwrap());
+    std::fs::write(file("both"), both.concat()).unwrap();
+
+    open.insert(1, 1).await.unwrap();
+    operator
+        .expect("restore --all both", 1, &format!("--except {id}"))
+        .await;
+    assert_eq!(open.strong().await.unwrap().get(&1), Some(&1));
+    node.shutdown().await;
 }
 
 /// Follows the steps of "Replace a leaked key" in the book.
@@ -244,13 +253,13 @@ async fn data_moves_to_a_group_with_new_keys() {
     let new_prices = map("prices-2", new.clone()).writer().await.unwrap();
     let new_orders = log("orders-2", new).writer().await.unwrap();
 
-    for name in ["prices", "orders"] {
+    for name in ["map:prices", "log:orders"] {
         let backup = format!("backup {name} {name}.backup {old_keys}");
         operator.expect(&backup, 0, "done").await;
         let restore = format!("restore {name}-2 {name}.backup {new_keys}");
         operator.expect(&restore, 0, "done").await;
         let leaked = format!("backup {name}-2 stolen {old_keys}");
-        operator.expect(&leaked, 1, "no writer").await;
+        operator.expect(&leaked, 1, "with these secrets").await;
         let delete = format!("delete {name} {old_keys}");
         operator.expect(&delete, 0, "is deleted").await;
     }
@@ -282,9 +291,11 @@ async fn delete_frees_a_group_whose_departed_creator_had_no_ticket() {
         .writer();
     let map = map.await.unwrap();
     let operator = Operator::new("departed-creator", &member);
-    operator.expect("delete prices", 1, "--ticket-file").await;
+    operator
+        .expect("delete map:prices", 1, "--ticket-file")
+        .await;
     assert!(!map.status().is_online);
-    let command = "delete prices --ticket-file token";
+    let command = "delete map:prices --ticket-file token";
     operator.expect(command, 0, "is deleted").await;
     bounded(async { map.online().await.unwrap() }).await;
     member.shutdown().await;

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use smalti::collections::{CollectionConfig, Map};
 use smalti::discovery::{Config, Event, PeerAddr};
 use smalti::groups::Storage;
-use smalti::logs::Log;
 use smalti::{Network, PeerId, SecretKey, StoreId};
 
 /// Returns the command with all inherited `SMALTI_*` variables removed.
@@ -225,76 +224,19 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
     let file = file.to_str().unwrap();
 
     let stock = open().await;
-    operate(&["create", "stock"], 0, "done").await;
+    operate(&["create", "map:stock"], 0, "done").await;
     stock.insert(1, 2).await.unwrap();
-    operate(&["create", "stock"], 1, "exists").await;
-    operate(&["backup", "stock", file], 0, "done").await;
-    operate(&["delete", "stock"], 0, "the group is deleted").await;
+    operate(&["create", "map:stock"], 1, "exists").await;
+    operate(&["backup", "map:stock", file], 0, "done").await;
+    operate(&["delete", "map:stock"], 0, "the group is deleted").await;
     // The group is already deleted. This call only waits until it has stopped on this node.
     stock.delete().await.unwrap();
 
     let stock = open().await;
-    operate(&["restore", "stock", file], 0, "creates group stock").await;
+    operate(&["restore", "map:stock", file], 0, "creates group stock").await;
     bounded(async { stock.online().await.unwrap() }).await;
     assert_eq!(stock.get(&1), Some(2));
     node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_groups_are_backed_up_and_restored_through_pipes() {
-    let start = async |config: CollectionConfig| {
-        let node = Network::builder("piped")
-            .no_auto_bootstrap()
-            .with_operators([SecretKey::from("operator").peer_id()])
-            .with_addresses(["127.0.0.1:0".parse().unwrap()]);
-        let node = node.build().await.unwrap();
-        let map = Map::<u8, u8>::builder(&node, "stock").with_config(config);
-        let map = map.writer().await.unwrap();
-        (node, map)
-    };
-    let operate = async |node: &Network, command: &str, input: Stdio| {
-        let bootstrap = node.local().addr().to_string();
-        let mut process = smalti(&["group", command, "--all", "-", "--yes"]);
-        process.args(["-n", "piped", "-b", &bootstrap, LISTEN[0], LISTEN[1]]);
-        process.env("SMALTI_OPERATOR_KEY", "operator").stdin(input);
-        let output = tokio::process::Command::from(process).output().await;
-        output.unwrap()
-    };
-    let (old, map) = start(CollectionConfig::default()).await;
-    let log = Log::<u64>::builder(&old, "orders")
-        .online_writer()
-        .await
-        .unwrap();
-    map.insert(1, 2).await.unwrap();
-    log.append_once("shop", 0, 7).await.unwrap();
-    let backup = operate(&old, "backup", Stdio::null()).await;
-    assert!(backup.status.success(), "{}", text(&backup.stderr));
-    let scratch = Scratch::new("piped");
-    std::fs::create_dir(&scratch.0).unwrap();
-    std::fs::write(scratch.0.join("all"), backup.stdout).unwrap();
-    let input = || std::fs::File::open(scratch.0.join("all")).unwrap().into();
-    let refused = operate(&old, "restore", input()).await;
-    let reason = text(&refused.stderr);
-    assert!(
-        !refused.status.success() && reason.contains("messages"),
-        "{reason}"
-    );
-    old.shutdown().await;
-
-    let (new, map) = start(CollectionConfig::default().join_only()).await;
-    let log = Log::<u64>::builder(&new, "orders")
-        .online_writer()
-        .await
-        .unwrap();
-    // The second run stands for the repetition of an interrupted one.
-    for _ in 0..2 {
-        let restored = operate(&new, "restore", input()).await;
-        assert!(restored.status.success(), "{}", text(&restored.stderr));
-    }
-    assert_eq!(map.strong().await.unwrap().get(&1), Some(&2));
-    assert_eq!(log.read(0).await, Ok(7));
-    assert_eq!(log.next_sequence("shop").await, Ok(1));
-    new.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -327,7 +269,7 @@ async fn operator_transfers_leadership_of_a_group() {
         let printed = text(&output.stdout) + &text(&output.stderr);
         (output.status.code(), printed)
     };
-    let group = nodes[0].groups().joined()[0].short();
+    let group = nodes[0].groups().joined()[0].to_string();
     bounded(async {
         // The other nodes become voters after a short delay.
         loop {

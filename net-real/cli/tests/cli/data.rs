@@ -94,6 +94,7 @@ async fn get_prints_every_kind_of_collection() {
         ("get set [1,true]", r#"{"key":[1,true]}"#),
         ("get vec", r#"{"index":0,"value":"a"}"#),
         ("get queue", r#"{"key":"job","priority":-1,"value":true}"#),
+        ("get priority_queue:queue --count", r#"{"count":1}"#),
         ("get cell", r#"{"value":7}"#),
         ("get once", r#"{"value":8}"#),
     ] {
@@ -116,7 +117,7 @@ async fn get_and_remove_select_ranges() {
     let first = printed(&node, "get stock --prefix b/ --limit 1 --keys-only").await;
     assert_eq!(first, json!({"key": "b/1"}));
     assert_eq!(
-        printed(&node, "remove stock --prefix b/").await["removed"],
+        printed(&node, "remove map:stock --prefix b/").await["removed"],
         2
     );
     assert!(map.keys().eq(["a", "c"]));
@@ -132,31 +133,31 @@ async fn put_and_remove_change_maps_sets_and_cells() {
     let node = node().build().await.unwrap();
     let map = Map::<String, Price>::builder(&node, "prices").online_writer();
     let map = map.await.unwrap();
-    let put = printed(&node, r#"put prices bread {"note":null,"cents":310}"#).await;
+    let put = printed(&node, r#"put map:prices bread {"note":null,"cents":310}"#).await;
     assert!(map.get("bread") == Some(price(310)) && put["version"].is_u64());
-    let removed = printed(&node, "remove prices bread").await;
+    let removed = printed(&node, "remove map:prices bread").await;
     assert!(removed["removed"] == true && removed["version"].as_u64() > put["version"].as_u64());
     assert!(map.is_empty());
     assert_eq!(
-        printed(&node, "remove prices bread").await["removed"],
+        printed(&node, "remove map:prices bread").await["removed"],
         false
     );
 
     let set = Set::<(i8, bool)>::builder(&node, "set").online_writer();
     let set = set.await.unwrap();
-    output(&node, "put set [-1,true]").await;
+    output(&node, "put set:set [-1,true]").await;
     assert!(set.contains(&(-1, true)));
     assert_eq!(
-        printed(&node, "remove set [-1,true]").await["removed"],
+        printed(&node, "remove set:set [-1,true]").await["removed"],
         true
     );
     assert!(set.is_empty());
 
     let cell = Cell::<i64>::builder(&node, "cell").online_writer();
     let cell = cell.await.unwrap();
-    output(&node, "put cell -7").await;
+    output(&node, "put cell:cell -7").await;
     assert_eq!(cell.read(), Some(-7));
-    assert_eq!(printed(&node, "remove cell").await["removed"], true);
+    assert_eq!(printed(&node, "remove cell:cell").await["removed"], true);
     assert_eq!(cell.read(), None);
     node.shutdown().await;
 }
@@ -167,12 +168,12 @@ async fn the_types_of_the_members_decide_what_an_argument_means() {
     let strings = Map::<String, String>::builder(&node, "strings").online_writer();
     let strings = strings.await.unwrap();
     for (arguments, key, value) in [("5 true", "5", "true"), (r#""a" "b""#, "a", "b")] {
-        output(&node, &format!("put strings {arguments}")).await;
+        output(&node, &format!("put map:strings {arguments}")).await;
         assert_eq!(strings.get(key).as_deref(), Some(value));
     }
     let numbers = Map::<i32, f64>::builder(&node, "numbers").online_writer();
     let numbers = numbers.await.unwrap();
-    output(&node, "put numbers -5 2").await;
+    output(&node, "put map:numbers -5 2").await;
     assert_eq!(numbers.get(&-5), Some(2.0));
     assert_eq!(printed(&node, "get numbers -5").await["key"], -5);
     // The application's condition holds although the stored value is encoded as an integer.
@@ -194,6 +195,8 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
     let vec = vec.await.unwrap();
     let once = Once::<u8>::builder(&node, "once").online_writer();
     let once = once.await.unwrap();
+    let queue = PriorityQueue::<u8, u8, u8>::builder(&node, "queue").online_writer();
+    let _queue = queue.await.unwrap();
     let _locks = Leases::<u8>::builder(&node, "locks")
         .online_writer()
         .await
@@ -204,25 +207,30 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
         .unwrap();
 
     for (arguments, expected) in [
-        (r#"put prices bread {"cents":1}"#, "another key type"),
-        (r#"put prices 256 {"cents":1}"#, "another key type"),
-        ("remove prices bread", "another key type"),
-        ("put set bread", "another key type"),
-        ("put prices 1 310", "another value type"),
-        (r#"put prices 1 {"cents":-1}"#, "another value type"),
-        (r#"put prices 1 {"cents":"#, "another value type"),
-        ("put cell 256", "another value type"),
-        ("put prices 1", "is a map; pass a key and a value"),
-        ("remove prices", "is a map; pass a key"),
-        ("put set 1 2", "is a set; pass one item"),
-        ("put cell 1 2", "is a cell; pass one value"),
-        ("remove cell 1", "is a cell; pass no key"),
-        ("put vec 0 1", "is not a map, a set or a cell"),
-        ("put once 1", "is not a map, a set or a cell"),
-        ("remove locks 1", "is not a map, a set or a cell"),
-        ("put log 1 2", "is a log"),
-        ("append prices 1", "is a collection"),
-        ("put missing 1 2", "there is no group 'missing'"),
+        (r#"put map:prices bread {"cents":1}"#, "another key type"),
+        (r#"put map:prices 256 {"cents":1}"#, "another key type"),
+        ("remove map:prices bread", "another key type"),
+        ("put set:set bread", "another key type"),
+        ("put map:prices 1 310", "another value type"),
+        (r#"put map:prices 1 {"cents":-1}"#, "another value type"),
+        (r#"put map:prices 1 {"cents":"#, "another value type"),
+        ("put cell:cell 256", "another value type"),
+        ("put map:prices 1", "is a map; pass a key and a value"),
+        ("remove map:prices", "is a map; pass a key"),
+        ("put set:set 1 2", "is a set; pass one item"),
+        ("put cell:cell 1 2", "is a cell; pass one value"),
+        ("remove cell:cell 1", "is a cell; pass no key"),
+        (
+            "put priority_queue:queue 0 1",
+            "is not a map, a set or a cell",
+        ),
+        ("put vec:vec 0 1", "is not a map, a set or a cell"),
+        ("put once:once 1", "is not a map, a set or a cell"),
+        ("remove leases:locks 1", "is not a map, a set or a cell"),
+        ("put log:log 1 2", "is a log"),
+        ("append map:prices 1", "is a collection"),
+        ("put map:missing 1 2", "has opened a group 'missing'"),
+        ("put prices 1 2", "pass KIND:NAME"),
     ] {
         fails(&node, arguments, expected).await;
     }
@@ -232,7 +240,7 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
     for status in [map.status(), set.status(), cell.status(), vec.status()] {
         assert!(status.is_online && status.stopped.is_none(), "{status:?}");
     }
-    output(&node, r#"put prices 1 {"cents":1}"#).await;
+    output(&node, r#"put map:prices 1 {"cents":1}"#).await;
     assert!(map.get(&1) == Some(price(1)));
     node.shutdown().await;
 }
@@ -244,17 +252,21 @@ async fn append_prints_the_offset() {
         .online_writer()
         .await
         .unwrap();
-    let first = printed(&node, r#"append sales {"cents":5}"#).await;
+    let first = printed(&node, r#"append log:sales {"cents":5}"#).await;
     assert_eq!(first, json!({"offset": 0}));
     assert!(log.read(0).await.unwrap() == price(5));
     // The members never decode messages, so a message of another type does not affect them.
-    let second = printed(&node, "append sales refund --message-key alice").await;
+    let second = printed(&node, "append log:sales refund --message-key alice").await;
     assert_eq!(second, json!({"offset": 1}));
     let read = printed(&node, "log read sales --from 1").await;
     assert_eq!(read["value"], "refund");
     assert_eq!(log.append(price(6)).await.unwrap(), 2);
     for is_duplicate in [false, true] {
-        let line = printed(&node, "append sales tip --message-key bob --message-id 7").await;
+        let line = printed(
+            &node,
+            "append log:sales tip --message-key bob --message-id 7",
+        )
+        .await;
         assert_eq!(line, json!({"offset": 3, "duplicate": is_duplicate}));
     }
     // The command ends although its filter skips the last message.
@@ -278,7 +290,7 @@ async fn writes_require_the_secret_the_write_key_and_a_ticket() {
     map.insert(1, 1).await.unwrap();
     let secret = format!("--group-secret {}", "07".repeat(32));
     let key = |byte: &str| format!("{secret} --write-key {}", byte.repeat(32));
-    let writes = ["put map 2 2", "remove map 1", "append log 3"];
+    let writes = ["put map:map 2 2", "remove map:map 1", "append log:log 3"];
     for write in writes {
         fails(&node, write, "--group-secret-file").await;
         fails(&node, &format!("{write} {secret}"), "--write-key-file").await;
@@ -298,11 +310,11 @@ async fn writes_require_the_secret_the_write_key_and_a_ticket() {
     let config = CollectionConfig::default().require_ticket(staff());
     let gated = Cell::<u8>::builder(&node, "gated").with_config(config);
     let gated = gated.online_writer().await.unwrap();
-    fails(&node, "put gated 1", "--ticket-file").await;
+    fails(&node, "put cell:gated 1", "--ticket-file").await;
     let token = ticket(SecretKey::from(OPERATOR).peer_id()).data;
     for (arguments, expected) in [
-        ("put gated 1", None),
-        ("put gated 1 --no-ticket-check", Some(1)),
+        ("put cell:gated 1", None),
+        ("put cell:gated 1 --no-ticket-check", Some(1)),
     ] {
         let mut put = command(&node, arguments);
         put.env("SMALTI_OPERATOR_KEY", OPERATOR);
@@ -312,33 +324,6 @@ async fn writes_require_the_secret_the_write_key_and_a_ticket() {
         assert_eq!(gated.read(), expected);
     }
     node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn put_refuses_a_name_that_two_groups_have() {
-    let first = node().build().await.unwrap();
-    let second = node().with_bootstrap(first.local().addr());
-    let second = second.build().await.unwrap();
-    let config = CollectionConfig::default().with_secret(GroupKey::from_bytes([7; 32]));
-    let real = Cell::<u8>::builder(&first, "cell").with_config(config);
-    let (real, impostor) = tokio::join!(
-        real.online_writer(),
-        Cell::<u8>::builder(&second, "cell").online_writer()
-    );
-    let real = real.unwrap();
-    let impostor = impostor.unwrap();
-    // The command finds the members in the catalog of its bootstrap peer, and gossip may not have
-    // delivered the first node's group yet.
-    let synced = second.discovery().sync_with(first.local().addr());
-    synced.await.unwrap();
-    fails(&second, "put cell 1", "several groups are called 'cell'").await;
-    let secret = "07".repeat(32);
-    let by_name = format!("put cell 2 --group-secret {secret}");
-    fails(&second, &by_name, "several groups are called 'cell'").await;
-    let id = real.group_id();
-    output(&second, &format!("put {id} 2 --group-secret {secret}")).await;
-    assert_eq!((real.read(), impostor.read()), (Some(2), None));
-    tokio::join!(first.shutdown(), second.shutdown());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -53,10 +53,10 @@ async fn a_log_is_read_and_its_retention_is_changed() {
         .unwrap();
     fails(&node, "log read stock", "is a collection").await;
 
-    operate(&node, "retention orders --max-bytes 1GiB")
+    operate(&node, "retention log:orders --max-bytes 1GiB")
         .await
         .unwrap();
-    operate(&node, "retention orders --max-messages 2")
+    operate(&node, "retention log:orders --max-messages 2")
         .await
         .unwrap();
     assert_eq!(
@@ -69,7 +69,7 @@ async fn a_log_is_read_and_its_retention_is_changed() {
     assert_eq!(output(&node, "log read orders --from 0").await, last_two);
     fails(
         &node,
-        "log retention orders --max-messages 1 --yes",
+        "log retention log:orders --max-messages 1 --yes",
         "operator",
     )
     .await;
@@ -115,29 +115,39 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
         "has no consumer group",
     )
     .await;
-    let error = operate(&node, "drop orders billing 17").await.unwrap_err();
+    let error = operate(&node, "drop log:orders billing 17")
+        .await
+        .unwrap_err();
     assert!(error.contains("no dead letter at these offsets"), "{error}");
-    operate(&node, "drop orders billing 0..2").await.unwrap();
-    operate(&node, "requeue orders billing all").await.unwrap();
+    operate(&node, "drop log:orders billing 0..2")
+        .await
+        .unwrap();
+    operate(&node, "requeue log:orders billing all")
+        .await
+        .unwrap();
     assert_eq!(output(&node, "log dead-letters orders").await, "");
     let mut messages =
         [worker.recv().await.unwrap(), worker.recv().await.unwrap()].map(|it| it.message);
     messages.sort();
     assert_eq!(messages, ["c", "d"]);
-    let error = operate(&node, "drop orders mail all").await.unwrap_err();
+    let error = operate(&node, "drop log:orders mail all")
+        .await
+        .unwrap_err();
     assert!(error.contains("has no consumer group 'mail'"), "{error}");
 
     log.with_key("d").append("e".to_owned()).await.unwrap();
-    let error = operate(&node, "discard orders billing x")
+    let error = operate(&node, "discard log:orders billing x")
         .await
         .unwrap_err();
     assert!(
         error.contains("no pending message with this key"),
         "{error}"
     );
-    operate(&node, "discard orders billing d").await.unwrap();
+    operate(&node, "discard log:orders billing d")
+        .await
+        .unwrap();
     assert_eq!(log.consumer_group_status("billing").await.unwrap().lag, 2);
-    operate(&node, "delete-consumer-group orders billing")
+    operate(&node, "delete-consumer-group log:orders billing")
         .await
         .unwrap();
     assert_eq!(log.stats().consumer_groups, []);

@@ -8,6 +8,7 @@ mod data;
 mod flood;
 mod logs;
 mod peers;
+mod pipes;
 mod replicas;
 mod secrets;
 mod streams;

@@ -1,9 +1,13 @@
-//! How the commands treat passive and under-replicated groups.
+//! How the commands treat passive, under-replicated and failing members.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::process::Stdio;
 
 use smalti::collections::{CollectionConfig, Map, MapWriter};
 use smalti::groups::Storage;
+use smalti::logs::Log;
 use smalti::{Network, SecretKey};
+use tokio::io::AsyncReadExt;
 
 use crate::authorization::{OPERATOR, node};
 use crate::command::{Scratch, bounded};
@@ -95,8 +99,13 @@ async fn a_backup_of_all_groups_names_a_group_whose_only_member_is_down() {
     let (is_done, errors) = operate("backup --all partial").await;
     assert!(!is_done && errors.contains("group orders ("), "{errors}");
     let (is_done, errors) = operate("restore --all partial").await;
-    assert!(is_done && errors.contains("lacks group orders"), "{errors}");
-    let (is_done, errors) = operate("backup --all whole --except orders").await;
+    assert!(
+        !is_done && errors.contains("--except map:orders"),
+        "{errors}"
+    );
+    let (is_done, errors) = operate("restore --all partial --except map:orders").await;
+    assert!(is_done, "{errors}");
+    let (is_done, errors) = operate("backup --all whole --except map:orders").await;
     assert!(is_done, "{errors}");
 
     let whole = std::fs::read(other.0.join("whole")).unwrap();
@@ -106,4 +115,51 @@ async fn a_backup_of_all_groups_names_a_group_whose_only_member_is_down() {
     let (is_done, errors) = operate("restore --all truncated").await;
     assert!(!is_done && errors.contains("may lack groups"), "{errors}");
     first.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_starts_again_at_another_member_and_its_void_copy_is_not_restored() {
+    const MESSAGES: u64 = 100;
+    let open = async |node: &Network| {
+        let log = Log::<String>::builder(node, "orders").online_writer();
+        log.await.unwrap()
+    };
+    let leader = node().build().await.unwrap();
+    let _first = open(&leader).await;
+    let other = node().with_bootstrap(leader.local().addr());
+    let other = other.build().await.unwrap();
+    let log = open(&other).await;
+    // The messages exceed the buffers between the source and this test.
+    for _ in 0..MESSAGES {
+        log.append("x".repeat(100_000)).await.unwrap();
+    }
+    let mut backup = command(&other, "group backup --all -");
+    let backup = backup.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut backup = backup.spawn().unwrap();
+    let mut archive = vec![0; 200_000];
+    let pipe = backup.stdout.as_mut().unwrap();
+    pipe.read_exact(&mut archive).await.unwrap();
+    // The second copy differs from the first, so a restore of it cannot continue one of the first.
+    log.append("last".to_owned()).await.unwrap();
+    leader.shutdown().await;
+    let output = backup.wait_with_output().await.unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && errors.contains("starting again"),
+        "{errors}"
+    );
+    archive.extend(output.stdout);
+    other.shutdown().await;
+
+    let directory = Scratch::new("void");
+    std::fs::create_dir(&directory.0).unwrap();
+    std::fs::write(directory.0.join("all"), archive).unwrap();
+    let new = node().build().await.unwrap();
+    let log = open(&new).await;
+    let mut restore = command(&new, "group restore --all - --yes");
+    restore.stdin(std::fs::File::open(directory.0.join("all")).unwrap());
+    let output = restore.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(log.read(MESSAGES).await.unwrap(), "last");
+    new.shutdown().await;
 }

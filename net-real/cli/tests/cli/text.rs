@@ -114,7 +114,7 @@ async fn an_unprintable_name_selects_its_group_and_is_printed_escaped() {
     assert_eq!(parsed["consumer_group"], NAME);
     assert_eq!(parsed["value"], NAME);
     assert_eq!(parsed["reason"], ESCAPED);
-    let plan = output(&node, &format!("log drop {NAME} {NAME} all --dry-run")).await;
+    let plan = output(&node, &format!("log drop log:{NAME} {NAME} all --dry-run")).await;
     let subject = format!("consumer group {ESCAPED} of log {ESCAPED} has dead letters (1)");
     assert!(plan.starts_with(&subject), "{plan}");
     let table = command(&node, "inspect").output().await.unwrap().stdout;
