@@ -146,8 +146,10 @@ classify! {
         | Self::MissingGroupKey
         | Self::MissingWriteKey
         | Self::MissingTicket
+        | Self::CannotCheckTickets
         | Self::ReadOnly => PermissionDenied,
         Self::NotAMember
+        | Self::CopyInUse
         | Self::NotLeader
         | Self::HasQuorum
         | Self::NoConflict

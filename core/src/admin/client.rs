@@ -51,7 +51,9 @@ impl<'a> AdminClient<'a> {
 
     pub(crate) async fn operate(self, operation: Operation) -> Result<(), OperationError> {
         // Safety: an operation can name a key, which only a writer may learn.
-        self.request(Command::Verify).await?;
+        if operation != Operation::Forget {
+            self.request(Command::Verify).await?;
+        }
         self.request(Command::Operate(operation)).await.map(drop)
     }
 
@@ -129,9 +131,13 @@ impl<'a> AdminClient<'a> {
             proof,
             requires_tickets,
         } = answer?;
+        // This command affects only the peer, which may lack the write key and the tickets.
+        if command == Command::Operate(Operation::Forget) {
+            return Ok((link, VerifiedMember { requires_tickets }));
+        }
         // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
         // data, or pretend to have run a command.
-        let has_keys = proof.is_valid(&session, &self.keys);
+        let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
         if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
             return Err(OperationError::Unauthenticated);
         }

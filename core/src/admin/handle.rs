@@ -198,8 +198,8 @@ impl<'a> Admin<'a> {
     ///
     /// # Errors
     /// - [`ErrorKind::PermissionDenied`] if a credential is missing, or if the peer does not prove
-    ///   that it is a writer of the group. [`Operation::Skip`] affects only the peer, and requires
-    ///   no proof.
+    ///   that it is a writer of the group. [`Operation::Forget`] affects only the peer, and
+    ///   requires no proof.
     /// - [`ErrorKind::FailedPrecondition`] if the operation does not apply.
     /// - [`ErrorKind::Unavailable`] if the connection fails. The operation may have taken effect.
     ///

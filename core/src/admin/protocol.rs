@@ -80,7 +80,7 @@ impl Command {
     /// Returns whether the command can take longer than the deadline of a request.
     pub(super) const fn is_slow(self) -> bool {
         match self {
-            Self::Backup | Self::Restore => true,
+            Self::Backup | Self::Restore | Self::Operate(Operation::Forget) => true,
             Self::Operate(operation) => operation.waits_for_quorum(),
             Self::Verify => false,
         }
@@ -89,7 +89,8 @@ impl Command {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AdminAccepted {
-    pub(super) proof: Box<MemberProof>,
+    /// `None` if the node stores the group without running it.
+    pub(super) proof: Option<Box<MemberProof>>,
     pub(super) requires_tickets: bool,
 }
 

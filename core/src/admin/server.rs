@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use smalti_base::id::{GroupId, PeerId};
+use smalti_base::mutant;
 use smalti_consensus::keys::{GroupSession, MemberProof};
 use tokio::io::AsyncWriteExt;
 
@@ -15,7 +16,7 @@ use super::protocol::{
 };
 use crate::connections::link::Link;
 use crate::connections::{LinkError, Listener, Permit};
-use crate::groups::{Backup, Groups, Keyring, OperationRefused};
+use crate::groups::{Backup, Groups, Operation, OperationRefused};
 use crate::runtime::Reservation;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::while_admitted;
@@ -234,22 +235,34 @@ async fn authorize(
         return Err(OperationRefused::NotAnOperator);
     }
     let keyring = groups.keyring(request.group);
-    let Keyring { key, access, gate } = keyring.ok_or(OperationRefused::NotAMember)?;
+    // Only `forget` applies to a group that the node stores without running it.
+    let is_applicable = keyring.is_some() || request.command == Command::Operate(Operation::Forget);
+    let required = groups.writer_requirements(request.group);
+    let required = required.filter(|_| is_applicable);
+    let required = required.ok_or(OperationRefused::NotAMember)?;
     if operators.is_none() {
-        if !proof.proves_group_key(session, &key) {
+        if !proof.proves_group_key(session, &required.key) {
             return Err(OperationRefused::MissingGroupKey);
         }
         // Admin commands can replace and delete all data, so they require the write key.
-        let verifier = access.verifier();
+        let verifier = required.verifier;
         if verifier.is_some_and(|verifier| !proof.proves_write_key(session, &verifier)) {
             return Err(OperationRefused::MissingWriteKey);
         }
-        if !groups.has_tickets(gate.as_ref(), peer).await {
+        let gate = keyring.as_ref().and_then(|it| it.gate.as_ref());
+        // Safety: a peer without a ticket could otherwise erase the copy of a stopped member.
+        if required.requires_tickets
+            && gate.is_none()
+            && !mutant!(groups.default_config(), UncheckedTicketAccepted)
+        {
+            return Err(OperationRefused::CannotCheckTickets);
+        }
+        if !groups.has_tickets(gate, peer).await {
             return Err(OperationRefused::MissingTicket);
         }
     }
     Ok(AdminAccepted {
-        proof: Box::new(MemberProof::new(session, &key, &access)),
-        requires_tickets: gate.is_some(),
+        proof: keyring.map(|it| Box::new(MemberProof::new(session, &it.key, &it.access))),
+        requires_tickets: required.requires_tickets,
     })
 }

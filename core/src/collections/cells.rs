@@ -257,25 +257,15 @@ mod tests {
     fn await_value_yields_after_a_snapshot_without_a_value() {
         let runtime = Arc::new(IsolatedRuntime::default());
         let network = runtime.node();
-        let open = |log_window| {
-            let consensus = ConsensusConfig::default()
-                .with_snapshot_interval(16)
-                .with_log_window(log_window);
-            let config = CollectionConfig::default().with_storage(Storage::Durable);
-            let config = config.with_consensus_config(consensus);
-            let id = StoreId::from("once");
-            let opened = Once::<u64>::builder(&network, id)
-                .with_config(config)
-                .online_writer();
-            runtime.run(opened).unwrap()
-        };
-        let once = open(4);
-        for _ in 0..100 {
-            runtime.run(once.commit(once.batch())).unwrap();
-        }
-        drop(once);
-        // Other settings make the member restart from its disk.
-        let once = open(5);
+        let opened = Once::<u64>::builder(&network, "once").online_writer();
+        let once = runtime.run(opened).unwrap();
+        let admin = network.admin();
+        let mut file = std::vec::Vec::new();
+        runtime
+            .run(admin.backup(once.group_id(), &mut file))
+            .unwrap();
+        let backup = runtime.run(Backup::open(&file[..])).unwrap();
+        runtime.run(admin.restore(once.group_id(), backup)).unwrap();
         let first = runtime.run(once.watch(None).next());
         assert!(
             matches!(first, Some(Err(_))),

@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use smalti_base::error::{Error, ErrorKind, context, shutting_down};
+use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::remote::ElementTypes;
 use smalti_collections::{Collection, CollectionMachine, Contents, KeyRange};
-use smalti_consensus::{CHUNK_LEN, ChunkReader, RestoreError, Version};
+use smalti_consensus::Version;
 
 use super::access::CollectionAccess;
 use super::config::CollectionConfig;
@@ -25,7 +25,7 @@ use crate::groups::{
     Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus,
     LocalReplica, NoOp, QueryError, Waiting,
 };
-use crate::runtime::{BoxFuture, run_blocking};
+use crate::runtime::BoxFuture;
 use crate::watch;
 
 /// The time for which a node must find only incompatible members before opening fails. The node may
@@ -149,25 +149,6 @@ impl CollectionType {
         }
     }
 
-    /// Checks that this type can decode all keys and values that the `running` member can, so that
-    /// an open with the wrong type does not stop that member. Blocks.
-    fn check_replacement(self, running: &MemberShared) -> Result<(), Error> {
-        let (contents, _) = running.snapshot.current();
-        let mut machine = (self.new_machine)();
-        machine
-            .restore(ChunkReader::new(&contents.chunks(CHUNK_LEN)))
-            .map_err(|RestoreError(reason)| Error::new(ErrorKind::Incompatible, reason))?;
-        if let Some(conflict) = machine.conflict() {
-            return Err(incompatible_key(conflict));
-        }
-        match machine.freeze().check_values() {
-            Err(value) if contents.check_values().is_ok() => {
-                Err(Error::new(ErrorKind::Incompatible, value))
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn new_state(self) -> Arc<MemberShared> {
         Arc::new(MemberShared::new((self.new_machine)()))
     }
@@ -227,12 +208,6 @@ impl OpenCollection {
     ) -> Result<Self, Error> {
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         let group = config.group(network.groups(), collection.kind, id)?;
-        if let Some(running) = group.replaced_state(collection.id) {
-            let check = move || collection.check_replacement(&running);
-            let runtime = network.tasks().runtime();
-            let checked = run_blocking(&**runtime, "check the types of a collection", check);
-            checked.await.ok_or_else(shutting_down)??;
-        }
         let shared = collection.new_state();
         match collection.join(id, group, &shared, &config, !writes).await {
             Ok((group, access, shared)) => Ok(Self {

@@ -157,11 +157,16 @@ impl Store {
         self.limits().borrow().level == DiskLevel::Exhausted
     }
 
-    /// Queues the permanent deletion of the data of `group`, which must not be open.
-    pub(crate) fn forget(&self, group: GroupId) {
-        let (reply, _) = oneshot::channel();
+    /// Queues the permanent deletion of the data of `group`, which must not be open. The future
+    /// completes once the deletion is durable.
+    pub(crate) fn forget(
+        &self,
+        group: GroupId,
+    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let (reply, forgotten) = oneshot::channel();
         let forget = StoreJob::Forget { group, reply };
         self.write_queue.0.request(StoreRequest::Run(forget));
+        async { forgotten.await.unwrap_or(Err(StorageError::Closed)) }
     }
 
     /// Queues a call of [`StorageEngine::verify`].

@@ -303,6 +303,20 @@ pub(crate) enum GroupCommand {
         #[arg(value_name = "PEER")]
         peer: String,
     },
+    /// Erase one node's copy of a group
+    ///
+    /// The effect is that of an empty disk, and no other node is notified. The node's member must
+    /// not be running, must be suspended, or must have lost its quorum.
+    ///
+    /// Example: smalti group forget map:orders market-2
+    Forget {
+        #[command(flatten)]
+        arguments: OperatorArguments,
+
+        /// The name, id or id prefix of the node
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
     /// Force recovery after a permanent loss of quorum
     ///
     /// The group continues from the state of the surviving members. Acknowledged writes that were
@@ -411,6 +425,7 @@ impl GroupCommand {
             | Self::DeclareLost(arguments)
             | Self::Resolve { arguments, .. }
             | Self::Remove { arguments, .. }
+            | Self::Forget { arguments, .. }
             | Self::Skip { arguments, .. }
             | Self::Backup { arguments, .. }
             | Self::Restore { arguments, .. } => arguments,
@@ -423,6 +438,7 @@ impl GroupCommand {
             Self::Delete(arguments) => (arguments, Action::Delete),
             Self::Transfer(arguments) => (arguments, Action::Transfer),
             Self::Remove { arguments, peer } => (arguments, Action::Remove(peer)),
+            Self::Forget { arguments, node } => (arguments, Action::Forget(node)),
             Self::Recover(arguments) => (arguments, Action::Recover),
             Self::DeclareLost(arguments) => (arguments, Action::DeclareLost),
             Self::Resolve { arguments, keep } => (arguments, Action::Resolve(keep)),

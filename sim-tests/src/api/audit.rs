@@ -129,6 +129,12 @@ impl Script {
             ends.map(|period| period.until.time).max()
         };
         self.sleep_until(quiet.unwrap_or_default()).await;
+        // Only a restart of the process corrects the type and the settings of a member.
+        let misconfigured = self.journal().misconfigured_nodes();
+        for node in misconfigured {
+            self.begin_outage(node, NodeAction::Shutdown, None);
+            self.repair_all().await;
+        }
     }
 
     /// Opens a writer on each member, and waits until all are online in the same generation.

@@ -265,7 +265,7 @@ impl Journal {
         })
     }
 
-    /// Returns whether the process used another declaration of the member during `call`.
+    /// Returns whether another declaration may have bound the member of the process during `call`.
     fn has_rival(&self, call: &CallRecord) -> bool {
         let declaration = call
             .handle
@@ -279,7 +279,7 @@ impl Journal {
                 .filter(|it| it.handle == Some(HandleIndex(index)) && it.method == Method::Write);
             let mut periods = writes
                 .map(|write| self.effective_period(write))
-                .chain([other.period]);
+                .chain(self.binding_of(HandleIndex(index)));
             other.process == call.process
                 && other.role != HandleRole::Client
                 && other.declaration != declaration

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use smalti::ErrorKind;
+
 use super::actions::NodeAction;
 use super::journal::{
-    CallRecord, CallResult, Declaration, FaultRecord, HandleRecord, HandleRole, Journal, Method,
-    Period, ProcessIndex, Stamp,
+    CallRecord, CallResult, Declaration, FaultRecord, HandleIndex, HandleRecord, HandleRole,
+    Journal, Method, Period, ProcessIndex, Stamp,
 };
 use super::world::{Credential, Subject};
 
@@ -97,6 +99,52 @@ impl Journal {
         ends.fold(handle.period.until.min(stopped), Stamp::min)
     }
 
+    /// Returns whether the open of a handle has failed because of another declaration.
+    fn is_rejected(&self, index: HandleIndex) -> bool {
+        self.calls.iter().any(|call| {
+            call.handle == Some(index)
+                && matches!(&call.result, CallResult::Failed(it) if it.kind == ErrorKind::AlreadyExists)
+        })
+    }
+
+    /// Returns the longest period in which a handle can bind its process to its declaration.
+    pub(super) fn binding_of(&self, index: HandleIndex) -> Option<Period> {
+        let handle = self.handle(index);
+        if handle.role == HandleRole::Client || self.is_rejected(index) {
+            return None;
+        }
+        if !self.setup.is_durable {
+            return Some(handle.period);
+        }
+        // The member survives its handle. These observations prove that it has ended.
+        let ends = self.calls.iter().filter(|call| {
+            call.handle == Some(index)
+                && matches!(call.method, Method::Leave | Method::Delete)
+                && call.result == CallResult::Succeeded
+        });
+        let successors = self.handles.iter().filter(|other| {
+            other.process == handle.process
+                && other.role != HandleRole::Client
+                && other.declaration != handle.declaration
+                && other.period.from > handle.period.from
+        });
+        let ends = ends.map(|call| call.period.until);
+        let end = ends.chain(successors.map(|other| other.opened)).min();
+        Some(handle.period.from.until(end.unwrap_or(Stamp::NEVER)))
+    }
+
+    /// Returns the running nodes that may be unable to open the group with the usual declaration.
+    pub(super) fn misconfigured_nodes(&self) -> BTreeSet<usize> {
+        let is_bound = |(index, handle): &(usize, &HandleRecord)| {
+            let binding = self.binding_of(HandleIndex(*index));
+            handle.declaration != Declaration::Usual
+                && self.process(handle.process).stopped == Stamp::NEVER
+                && binding.is_some_and(|period| period.until == Stamp::NEVER)
+        };
+        let bound = self.handles.iter().enumerate().filter(is_bound);
+        bound.map(|(_, it)| self.process(it.process).node).collect()
+    }
+
     /// Returns each period in which a writer was online and in use, with its process.
     fn writers(&self) -> impl Iterator<Item = OnlineWriter> {
         let is_writer = |handle: &&HandleRecord| {
@@ -161,8 +209,8 @@ impl Journal {
             .any(|disturbance| disturbance.overlaps(period))
     }
 
-    /// Returns the time at which a member was first opened with a wrong type, unless a handle or a
-    /// host made that fail. A member with a wrong key type stops at the next write.
+    /// Returns the time at which a member was first opened with a wrong type, unless another
+    /// declaration made that fail. A member with a wrong key type stops at the next write.
     pub(super) fn first_mistyped_member(&self, declaration: Declaration) -> Option<Stamp> {
         let is_refused = |wrong: &HandleRecord| {
             let is_running = |other: &HandleRecord| {
@@ -177,11 +225,14 @@ impl Journal {
             self.process(wrong.process).hosts_since < wrong.period.from
                 || self.handles.iter().any(is_running)
         };
-        let mut handles = self.handles.iter();
-        let is_mistyped = |it: &&HandleRecord| {
-            it.declaration == declaration && !self.process(it.process).is_guest && !is_refused(it)
+        let is_mistyped = |(index, it): &(usize, &HandleRecord)| {
+            it.declaration == declaration
+                && !self.process(it.process).is_guest
+                && !self.is_rejected(HandleIndex(*index))
+                && !is_refused(it)
         };
-        handles.find(is_mistyped).map(|handle| handle.period.from)
+        let mistyped = self.handles.iter().enumerate().find(is_mistyped);
+        mistyped.map(|(_, handle)| handle.period.from)
     }
 
     /// Returns the faults that can lose a majority of the copies, or can cause a split brain.

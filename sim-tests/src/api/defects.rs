@@ -11,7 +11,7 @@ use super::journal::{
     Stamp,
 };
 use super::leases::model::{PENDING_TOKEN, WITHOUT_WRITER};
-use super::world::{Credential, Protection};
+use super::world::Credential;
 use crate::Excuse;
 
 pub(super) struct OpenDefect {
@@ -83,27 +83,11 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "`Groups::leave` can report the shutdown of a running node",
-            5_000,
-        ),
-        world: "leave-reports-shutdown",
-        explains: false_shutdown,
-    },
-    OpenDefect {
-        excuse: excuse(
             "`leave` can report the last durable copy although another writer is online",
             5_000,
         ),
         world: "leave-during-handover",
         explains: false_last_copy,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A cancelled open can stop a durable member that requires tickets",
-            5_000,
-        ),
-        world: "cancelled-open-stops-member",
-        explains: cancelled_restart,
     },
     OpenDefect {
         excuse: excuse(
@@ -233,11 +217,6 @@ fn stale_host(journal: &Journal, violation: &str) -> bool {
     is_hosted(journal) && has_crashed && violation.ends_with("end the tasks of the group")
 }
 
-fn false_shutdown(_: &Journal, violation: &str) -> bool {
-    violation.starts_with("Leave fails with Stopped")
-        && violation.contains("the node has shut down")
-}
-
 fn false_last_copy(journal: &Journal, violation: &str) -> bool {
     const REFUSAL: &str = "last durable copy";
     // The group has no usable leader while such a call waits.
@@ -248,30 +227,6 @@ fn false_last_copy(journal: &Journal, violation: &str) -> bool {
         _ => false,
     };
     violation.contains(REFUSAL) || (journal.calls.iter().any(has_stalled) && is_outage(violation))
-}
-
-/// Checks for an open that was cancelled while it replaced a member that cannot be passive.
-fn cancelled_restart(journal: &Journal, violation: &str) -> bool {
-    let replaces = |new: &HandleRecord| {
-        members(journal).any(|old| {
-            old.process == new.process
-                && old.declaration != new.declaration
-                && old.period.until < new.period.until
-        })
-    };
-    let is_cancelled = |call: &&CallRecord| {
-        matches!(call.method, Method::Open | Method::OpenOnline)
-            && call.result == CallResult::Unfinished
-    };
-    let mut cancelled = journal
-        .calls
-        .iter()
-        .filter(is_cancelled)
-        .filter_map(|call| call.handle);
-    journal.setup.is_durable
-        && journal.setup.protection == Protection::Tickets
-        && cancelled.any(|handle| replaces(journal.handle(handle)))
-        && is_outage(violation)
 }
 
 /// Checks for a rollback without a fourth writer, after which another voter has failed or left.

@@ -124,6 +124,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReplayedEventsNotCompared
         | Mutant::TornStateReported
         | Mutant::UsedMemberRestarted
+        | Mutant::AvailableCopyErased
+        | Mutant::UncheckedTicketAccepted
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping

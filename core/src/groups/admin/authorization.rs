@@ -1,7 +1,7 @@
 //! The credentials that admin commands require.
 
 use smalti_base::id::GroupId;
-use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey};
+use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteAccess, WriteKey, WriteVerifier};
 
 use crate::tickets::{Gate, TicketValidator, Validators};
 
@@ -149,4 +149,11 @@ pub(crate) struct Keyring {
     pub(crate) key: GroupKey,
     pub(crate) access: WriteAccess,
     pub(crate) gate: Option<Gate>,
+}
+
+/// The credentials that a group requires of its writers.
+pub(crate) struct WriterRequirements {
+    pub(crate) key: GroupKey,
+    pub(crate) verifier: Option<WriteVerifier>,
+    pub(crate) requires_tickets: bool,
 }

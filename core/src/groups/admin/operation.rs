@@ -53,6 +53,13 @@ pub enum Operation {
         /// The change.
         change: ConsumerGroupChange,
     },
+    /// Erases the node's copy of the group. **Writes that only this node has are lost.** See
+    /// [`Groups::forget`](crate::groups::Groups::forget).
+    ///
+    /// The command also works if the node stores the group without running it. If that group
+    /// requires tickets, the node cannot check them, and accepts the command only from a
+    /// [named operator](crate::NetworkBuilder::with_operators).
+    Forget,
 }
 
 /// The change of an [`Operation::ConsumerGroup`].
@@ -112,6 +119,19 @@ pub enum OperationRefused {
     /// The group requires a ticket, and the caller has not presented a valid one within 5 s.
     #[error("a ticket that the group requires is missing or invalid (see the node's log)")]
     MissingTicket,
+    /// The group requires tickets, which the node cannot check, and the node names no operators.
+    #[error(
+        "the node cannot check the tickets of a group that its application has not opened; name an \
+         operator with with_operators, or call Groups::forget in the application"
+    )]
+    CannotCheckTickets,
+    /// The copy cannot be erased, because its member is running, is not suspended, and has not lost
+    /// its quorum.
+    #[error(
+        "the node's member is running and has not lost its quorum; call leave() on that node, or \
+         delete the group"
+    )]
+    CopyInUse,
     /// The node is not a member of the group, or the group has stopped on the node.
     #[error("the node is not a member of the group, or the group has stopped on it")]
     NotAMember,

@@ -21,7 +21,7 @@ use crate::groups::GroupCredentials;
 use crate::groups::Retention;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
-use crate::groups::supervisor::{ContentType, Joiner};
+use crate::groups::supervisor::Joiner;
 use crate::tickets::{TicketValidator, Validators};
 
 /// The default command timeout.
@@ -416,22 +416,6 @@ impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
     pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, Error> {
         self.options.join(replica).await.map(Group::new)
-    }
-
-    /// Returns the shared state of the running member that a join with `contents` would replace,
-    /// if that member has another type.
-    pub(crate) fn replaced_state<T: Send + Sync + 'static>(
-        &self,
-        contents: ContentType,
-    ) -> Option<Arc<T>> {
-        // The join reports invalid keys.
-        let verifier = self.options.verifier().ok()?;
-        let group = self.options.key.group_id(verifier.as_ref());
-        let standby = self.options.groups.standby_member(group)?;
-        let shared = standby
-            .shared
-            .filter(|_| standby.contents != Some(contents));
-        shared?.downcast().ok()
     }
 
     /// Makes the group's clock count the time in which all members are down.

@@ -1,11 +1,11 @@
 //! Completes and checks the credentials for a group.
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{OperatorKeys, WriteAccess};
 
 use super::registry::Groups;
-use crate::groups::admin::authorization::GroupCredentials;
+use crate::groups::admin::authorization::{GroupCredentials, Keyring, WriterRequirements};
 use crate::tickets::Gate;
 
 /// How long a peer has to present valid tickets. A rejection is not final before this timeout,
@@ -33,6 +33,20 @@ impl Groups {
             keys.write_key.get_or_insert(key);
         }
         (keys, gate.or(own.gate))
+    }
+
+    /// Returns the credentials that `group` requires of its writers, if this node has joined the
+    /// group or stores it.
+    pub(crate) fn writer_requirements(&self, group: GroupId) -> Option<WriterRequirements> {
+        // The stored copy takes precedence, because an open with other settings may be pending.
+        self.stored_requirements(group).or_else(|| {
+            let Keyring { key, access, gate } = self.keyring(group)?;
+            Some(WriterRequirements {
+                key,
+                verifier: access.verifier(),
+                requires_tickets: gate.is_some(),
+            })
+        })
     }
 
     /// Returns whether `gate` admits `peer` within [`TICKET_TIMEOUT`], or `true` without a gate.

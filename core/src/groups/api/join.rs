@@ -179,6 +179,12 @@ impl JoinOptions {
         })?;
 
         let node = &self.groups.0;
+        // The supervisor may decide before the worker's first turn, and must know of stored data.
+        registration.status.send_modify(|status| {
+            let loaded = machine.status();
+            status.generation = loaded.generation;
+            status.flags.is_suspended = loaded.flags.is_suspended;
+        });
         if machine.status().flags.is_suspended {
             // An empty group would replace the damaged data without an operator's consent.
             node.creation.send(group, GroupInput::JoinOnly(true));
@@ -326,7 +332,7 @@ impl JoinOptions {
             status: status.clone(),
             meter: meter.clone(),
             running: None,
-            settings,
+            _settings: settings,
             joined_at: runtime.now(),
             counts_downtime: self.counts_downtime,
             is_durable: self.storage == Storage::Durable,

@@ -5,6 +5,7 @@
 //! | `registry` | The node's groups, their catalog state and their shutdown |
 //! | `builder`, `join` | The options of a group, and the steps of joining it |
 //! | `supervision` | The driver of the supervisor, which decides who starts and stops a member |
+//! | `departure` | Leaving a group without a handle, and erasing the node's copy |
 //! | `stored` | Running the stored groups that the application has not opened |
 //! | `handle` | The public handle |
 //! | `membership` | The state that the handles of a group share with its worker |
@@ -21,6 +22,7 @@ pub(super) mod builder;
 pub(super) mod commands;
 pub(super) mod conditions;
 mod credentials;
+mod departure;
 pub(super) mod handle;
 pub(super) mod join;
 mod maintenance;

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
@@ -119,7 +118,7 @@ pub(in crate::groups) struct JoinedGroup {
     /// The handles' side of the member, once its worker has started.
     pub(super) running: Option<Arc<LocalMember>>,
     /// Retains the settings until the supervisor has dropped them, as a claim does.
-    pub(super) settings: Arc<MemberSettings>,
+    pub(super) _settings: Arc<MemberSettings>,
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
     pub(in crate::groups) is_durable: bool,
@@ -267,59 +266,6 @@ impl Groups {
         }
     }
 
-    /// Leaves a group permanently, and deletes this node's copy of its data.
-    ///
-    /// This is [`GroupAdmin::leave`](crate::groups::GroupAdmin::leave) for a group of which the
-    /// application may have no handle. It succeeds if the node is not a member. A node that
-    /// [hosts](crate::Network::host) the group joins it again only after a restart, or once the
-    /// group has a new generation.
-    ///
-    /// # Errors
-    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. Also fails if the node stores the group, but cannot run it as a
-    /// [passive](crate::groups::MemberFlags::is_passive) member. Nothing has been deleted after an
-    /// error.
-    ///
-    /// # Cancel safety
-    /// The request continues if the future is dropped after its first poll.
-    ///
-    /// # Examples
-    /// ```
-    /// async fn retire(network: smalti::Network) -> Result<(), smalti::Error> {
-    ///     for group in network.groups().joined() {
-    ///         network.groups().leave(group).await?;
-    ///     }
-    ///     network.shutdown().await;
-    ///     Ok(())
-    /// }
-    /// ```
-    pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
-        let mut changed = self.0.members_changed.subscribe();
-        loop {
-            if let Some((name, reason)) = self.dormant_groups().get(&group) {
-                let message = format!(
-                    "failed to leave group '{name}', which is not running because {reason}; open \
-                     the group first"
-                );
-                return Err(Error::new(ErrorKind::FailedPrecondition, message));
-            }
-            let state = |it: &JoinedGroup| (it.running.clone(), it.status.get().stopped);
-            let state = self.members().get(&group).map(state);
-            match state {
-                Some((Some(member), _)) => return member.leave().await,
-                Some((None, Some(reason))) => {
-                    return Err(context(super::membership::CANNOT_LEAVE, reason));
-                }
-                None if !self.groups_to_resume().contains(&group) => return Ok(()),
-                _ if self.0.shutdown.is_cancelled() => {
-                    return Err(context(super::membership::CANNOT_LEAVE, Stopped::ShutDown));
-                }
-                // The member is starting. `self` owns the sender, so the call cannot fail.
-                _ => _ = changed.changed().await,
-            }
-        }
-    }
-
     /// Returns the id and the name of each group that this node has joined.
     pub(crate) fn names(&self) -> Vec<(GroupId, Name)> {
         let members = self.members();
@@ -426,6 +372,12 @@ impl Groups {
         operation: Operation,
         commands: Option<smalti_consensus::Commands>,
     ) -> Result<(), OperationRefused> {
+        if operation == Operation::Forget {
+            // The node's log has the cause of any other error.
+            let refusal = |error: smalti_base::Error| error.downcast_ref().copied();
+            let forgotten = self.forget(group).await;
+            return forgotten.map_err(|it| refusal(it).unwrap_or(OperationRefused::NotStored));
+        }
         let skips = self.dispatch_operation(group, operation)?;
         if let Some(commands) = commands {
             let outcomes = self.submit(group, commands);
@@ -493,7 +445,7 @@ impl Groups {
             Operation::Delete if supervisor.has_failed(&group) => {
                 return Err(OperationRefused::NotAMember);
             }
-            Operation::Create | Operation::Delete => return Ok(None),
+            Operation::Create | Operation::Delete | Operation::Forget => return Ok(None),
             Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
                 return (!is_passive)
                     .then_some(None)

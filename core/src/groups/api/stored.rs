@@ -21,10 +21,12 @@ use super::builder::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use crate::groups::Retention;
+use crate::groups::admin::authorization::WriterRequirements;
 use crate::groups::state::passive::PassiveState;
 use crate::groups::supervisor::Joiner;
 use crate::groups::worker::StoreCleanup;
 use crate::groups::worker::inbox::Event;
+use crate::store::events::writer::remove_events;
 use crate::store::{GroupStore, retry_briefly};
 use crate::tickets::Validators;
 
@@ -317,6 +319,31 @@ impl Groups {
         }
     }
 
+    /// Returns the credentials that a stored group requires of its writers.
+    pub(super) fn stored_requirements(&self, group: GroupId) -> Option<WriterRequirements> {
+        let descriptors = self.0.stored.descriptors.lock().ignore_poison();
+        let descriptor: GroupDescriptor = wire::decode(descriptors.get(&group)?).ok()?;
+        Some(WriterRequirements {
+            key: GroupKey::from_bytes(descriptor.key),
+            verifier: descriptor.write_verifier.map(WriteVerifier::from_bytes),
+            requires_tickets: descriptor.requires_tickets,
+        })
+    }
+
+    /// Erases everything that the node stores of `group`, which must have no member.
+    pub(super) async fn erase_stored(&self, group: GroupId) -> Result<(), StorageError> {
+        let Some(store) = &self.0.resources.store else {
+            return Ok(());
+        };
+        self.protect_record(group);
+        store.forget(group).await?;
+        let descriptors = &self.0.stored.descriptors;
+        descriptors.lock().ignore_poison().remove(&group);
+        self.0.resources.set_damaged(group, false);
+        let disk = self.0.skipped.disk().await.ok_or(StorageError::Closed)?;
+        remove_events(&self.0.tasks, disk, group).await
+    }
+
     /// Waits until the store reflects the reason why its member has ended. `replaced` is the
     /// descriptor that the member has replaced when it started.
     pub(super) async fn clean_up(
@@ -356,7 +383,7 @@ impl Groups {
         if deleted.len() > DELETED_MAX
             && let Some((oldest, store)) = deleted.pop_front().zip(self.0.resources.store.as_ref())
         {
-            store.forget(oldest);
+            drop(store.forget(oldest));
         }
         Ok(())
     }

@@ -1,6 +1,5 @@
 //! The driver of the node's [`MemberSupervisor`].
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
@@ -11,8 +10,9 @@ use smalti_consensus::Generation;
 
 use super::membership::LocalMember;
 use super::registry::{Groups, JoinedGroup};
+use crate::groups::admin::operation::OperationRefused;
 use crate::groups::supervisor::{
-    ClaimId, ContentType, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor,
+    ClaimId, CopyState, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor,
     Output, Refusal,
 };
 use crate::groups::worker::inbox::Event;
@@ -20,13 +20,6 @@ use crate::runtime::oneshot;
 
 /// A decision, with the member that was running when it was made.
 type Answer = (Decision, Option<Arc<LocalMember>>);
-
-/// A running durable member that has neither a handle nor a host.
-pub(super) struct StandbyMember {
-    pub(super) contents: Option<ContentType>,
-    /// See [`LocalMember::shared`].
-    pub(super) shared: Option<Arc<dyn Any + Send + Sync>>,
-}
 
 /// The supervisor, and the requests that wait for its answers. Its lock is taken before that of the
 /// registry.
@@ -66,15 +59,20 @@ impl Claim {
         settings: Arc<MemberSettings>,
         join_only: bool,
     ) -> Answer {
-        let (reply, answer) = oneshot::channel();
-        self.groups.supervision().waiting.insert(self.id, reply);
         let request = MemberRequest {
             id: self.id,
             joiner,
             settings: self.settings.insert(settings).clone(),
             join_only,
         };
-        self.groups.supervise(self.group, Input::Request(request));
+        self.submit(|_| Input::Request(request)).await
+    }
+
+    /// Submits the input that `request` creates from the claim's id, and waits for the answer.
+    pub(super) async fn submit(&self, request: impl FnOnce(ClaimId) -> Input) -> Answer {
+        let (reply, answer) = oneshot::channel();
+        self.groups.supervision().waiting.insert(self.id, reply);
+        self.groups.supervise(self.group, request(self.id));
         answer.await.expect("only the claim removes its sender")
     }
 
@@ -96,6 +94,7 @@ impl Refusal {
     pub(super) fn into_error(self, operation: std::fmt::Arguments<'_>) -> Error {
         let kind = match self {
             Self::ShutDown => return shutting_down(),
+            Self::CopyInUse => return OperationRefused::CopyInUse.into(),
             Self::Stored => ErrorKind::InvalidInput,
             Self::Incompatible(_) => ErrorKind::Incompatible,
             _ => ErrorKind::AlreadyExists,
@@ -110,8 +109,15 @@ fn input_from_status(joined: &JoinedGroup) -> Input {
     if status.stopped.is_some() {
         return Input::Stopping;
     }
-    let has_data = status.generation.is_some() || status.flags.is_suspended;
-    Input::Status { has_data }
+    Input::Status(
+        if status.flags.is_suspended || status.quorum_lost.is_some() {
+            CopyState::Stranded
+        } else if status.generation.is_some() {
+            CopyState::Available
+        } else {
+            CopyState::Empty
+        },
+    )
 }
 
 impl Groups {
@@ -159,29 +165,13 @@ impl Groups {
                 }
                 Output::SetUsage(usage) => Event::Usage(usage),
                 Output::ShutDown => Event::ShutDown,
+                Output::Discard => Event::Discard,
                 Output::Restart => Event::Input(smalti_consensus::Input::Restart),
             };
             self.send_event(group, event);
         }
         self.0.members_changed.send_replace(());
         result
-    }
-
-    /// Returns the member of `group` that a request with other settings would restart, if that
-    /// member has joined a generation.
-    pub(super) fn standby_member(&self, group: GroupId) -> Option<StandbyMember> {
-        let supervisor = &self.supervision().supervisor;
-        if supervisor.is_open(&group) || supervisor.is_hosted(&group) {
-            return None;
-        }
-        let members = self.members();
-        let joined = members.get(&group).filter(|it| it.is_durable)?;
-        let status = joined.status.get();
-        let standby = StandbyMember {
-            contents: joined.settings.contents,
-            shared: joined.running.as_ref()?.shared.clone(),
-        };
-        (status.generation.is_some() && status.stopped.is_none()).then_some(standby)
     }
 
     /// Returns whether a host must join `group`.

@@ -5,14 +5,16 @@
 //! requests for one group in order of arrival, and maintains these invariants:
 //!
 //! 1. A node runs at most one member of a group.
-//! 2. A request never stops an in-memory member, or a member that has a handle or a host.
+//! 2. An open or a host restarts only a durable member that has no state machine to share. This is a
+//!    passive member, or an application's state machine without a handle.
 //! 3. Every request is answered once the member has started or ended.
 //! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
 //! 5. A request that is known to be incompatible with the stored data does not stop the member.
+//! 6. A request to leave never receives a member that is starting or stopping.
+//! 7. No member runs while the node's copy is being erased.
 //!
-//! A durable member without a handle or a host is restarted for other settings, because it loads
-//! its state from the disk as it would after a crash. If the new member rejects that state, the
-//! store resumes the group once the last handle is gone.
+//! A restarted member loads its state from the disk as it would after a crash. If it rejects that
+//! state, the store resumes the group once the last handle is gone.
 
 mod settings;
 #[cfg(test)]
@@ -28,6 +30,7 @@ use smalti_consensus::{Difference, Generation, LeadershipPreference, Retention, 
 
 pub(crate) use self::settings::ContentType;
 pub(super) use self::settings::{MemberSettings, Mismatch};
+use super::admin::operation::OperationRefused;
 
 /// Identifies a request, and later the handle that it has opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,10 +55,42 @@ pub(super) struct MemberRequest {
     pub(super) join_only: bool,
 }
 
+/// A request that waits for its turn.
+#[derive(Clone, Debug)]
+enum QueuedRequest {
+    Member(MemberRequest),
+    Leave(ClaimId),
+    Forget(ClaimId),
+}
+
+impl QueuedRequest {
+    const fn id(&self) -> ClaimId {
+        match self {
+            Self::Member(MemberRequest { id, .. }) | Self::Leave(id) | Self::Forget(id) => *id,
+        }
+    }
+}
+
+/// The state of a member's copy of the group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CopyState {
+    /// The member is waiting for the group, and has no data.
+    Empty,
+    /// The member belongs to a generation, and has not lost its quorum.
+    Available,
+    /// The member is suspended, or has lost its quorum.
+    Stranded,
+}
+
 /// An input that concerns one group.
 #[derive(Clone, Debug)]
 pub(super) enum Input {
     Request(MemberRequest),
+    /// Requests the running member, in order to leave the group. Further requests for a member wait
+    /// for the release of the claim.
+    Leave(ClaimId),
+    /// Requests the permission to erase the node's copy.
+    Forget(ClaimId),
     /// The claim is about to be released, or may end the member. Requests wait for its release.
     Closing(ClaimId),
     /// The request was cancelled or has failed, or its handle was dropped.
@@ -63,10 +98,7 @@ pub(super) enum Input {
     /// The member of the last [`Decision::Start`] is running.
     Started,
     /// The member's current status.
-    Status {
-        /// Whether the member belongs to a generation, or has found damaged data.
-        has_data: bool,
-    },
+    Status(CopyState),
     /// The member has stopped, but has not released its resources yet.
     Stopping,
     /// The member has released its resources.
@@ -102,6 +134,10 @@ pub(super) enum Decision {
     Start(Option<LeadershipPreference>, Retention, Usage),
     /// The requester uses the running member.
     Share,
+    /// The request to leave or to forget has found no member that it would affect.
+    Absent,
+    /// The requester erases the node's copy. No member starts until the claim is released.
+    Erase,
     Refuse(Refusal),
 }
 
@@ -125,6 +161,8 @@ pub(super) enum Refusal {
     Stored,
     #[error("{0}")]
     Incompatible(Difference),
+    #[error("{}", OperationRefused::CopyInUse)]
+    CopyInUse,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,6 +174,8 @@ pub(super) enum Output {
     ShutDown,
     /// Stop the durable member without a change of the voters, because it will start again.
     Restart,
+    /// Stop the member without notifying any peer, because its copy will be erased.
+    Discard,
     /// Remove the record of the failed member.
     ClearFailure,
     /// The group has no member, so a host or the store may want to request one.
@@ -158,8 +198,7 @@ struct Member {
     preference: Option<LeadershipPreference>,
     is_passive: bool,
     is_hosted: bool,
-    /// See [`Input::Status`].
-    has_data: bool,
+    copy: CopyState,
     /// Whether the member has ended with [`Ending::Refused`].
     is_refused: bool,
     handles: BTreeMap<ClaimId, MemberRequest>,
@@ -179,17 +218,18 @@ impl Member {
         }
     }
 
-    /// Returns whether the member can be restarted without affecting any data or any user.
+    /// Returns whether the member has no state machine to share, and can be restarted without
+    /// affecting any data or any user.
     fn is_replaceable(&self) -> bool {
         let is_durable = self.settings.config.storage == Storage::Durable;
-        (is_durable && self.usage().is_standby)
+        (is_durable && self.settings.contents.is_none() && self.usage().is_standby)
             || mutant!(self.settings.config, UsedMemberRestarted)
     }
 
     /// Returns whether the member is running, and has data on the disk.
     fn is_stored(&self) -> bool {
         let is_durable = self.settings.config.storage == Storage::Durable;
-        is_durable && self.has_data && self.phase == Phase::Running
+        is_durable && self.copy != CopyState::Empty && self.phase == Phase::Running
     }
 
     /// Returns why a user with the settings `wanted` cannot share this member.
@@ -220,7 +260,9 @@ impl Host {
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberSupervisor {
     members: BTreeMap<GroupId, Member>,
-    waiting: BTreeMap<GroupId, VecDeque<MemberRequest>>,
+    waiting: BTreeMap<GroupId, VecDeque<QueuedRequest>>,
+    /// The groups whose copy is being erased, each with the claim that erases it.
+    erasing: BTreeMap<GroupId, ClaimId>,
     hosts: Vec<Host>,
     /// The hosted groups that the node has left, each with its generation at that time.
     left: BTreeMap<GroupId, Generation>,
@@ -230,20 +272,26 @@ pub(super) struct MemberSupervisor {
 
 impl MemberSupervisor {
     pub(super) fn handle(&mut self, group: GroupId, input: Input) {
+        let is_occupied = self.members.contains_key(&group) || self.erasing.contains_key(&group);
         match (input, self.members.get_mut(&group)) {
-            // The store does not wait, because the member may change or erase the descriptor.
-            (Input::Request(request), Some(_)) if request.joiner == Joiner::Store => {
-                self.answer(group, &request, Decision::Refuse(Refusal::Occupied));
+            // The store does not wait, because the descriptor may be changed or erased meanwhile.
+            (Input::Request(request), _) if request.joiner == Joiner::Store && is_occupied => {
+                self.answer(group, request.id, Decision::Refuse(Refusal::Occupied));
             }
-            (Input::Request(request), _) => {
-                self.waiting.entry(group).or_default().push_back(request);
+            (Input::Request(request), _) => self.enqueue(group, QueuedRequest::Member(request)),
+            // Only the outcome of an earlier departure can be awaited, which this request shares.
+            (Input::Leave(id), Some(member)) if member.phase == Phase::Running => {
+                member.closing.insert(id);
+                self.answer(group, id, Decision::Share);
             }
+            (Input::Leave(id), _) => self.enqueue(group, QueuedRequest::Leave(id)),
+            (Input::Forget(id), _) => self.enqueue(group, QueuedRequest::Forget(id)),
             (Input::Released(id), _) => self.release(group, id),
             (Input::Ended(ending), _) => self.end(group, ending),
             (_, None) => {}
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
             (Input::Started, Some(member)) => member.phase = Phase::Running,
-            (Input::Status { has_data }, Some(member)) => member.has_data = has_data,
+            (Input::Status(copy), Some(member)) => member.copy = copy,
             (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
                 member.phase = Phase::Stopping;
             }
@@ -271,11 +319,10 @@ impl MemberSupervisor {
         for (group, member) in &self.members {
             let stays = matches!(member.phase, Phase::Starting(_) | Phase::Running);
             if stays && host.covers(&member.settings) {
-                match member.conflict(&host.settings) {
-                    None => adopted.push(*group),
-                    Some(_) if member.is_replaceable() => {}
-                    Some(refusal) => return Err(refusal),
+                if let Some(refusal) = member.conflict(&host.settings) {
+                    return Err(refusal);
                 }
+                adopted.push(*group);
             }
         }
         let preference = host.settings.preference;
@@ -290,7 +337,8 @@ impl MemberSupervisor {
     /// Stops all members, and refuses all requests from now on.
     pub(super) fn shut_down(&mut self) {
         self.is_shut_down = true;
-        for group in Vec::from_iter(self.members.keys().copied()) {
+        let groups = self.members.keys().chain(self.erasing.keys());
+        for group in Vec::from_iter(groups.copied()) {
             self.reconcile(group);
         }
     }
@@ -324,9 +372,9 @@ impl MemberSupervisor {
         !self.hosts.is_empty()
     }
 
-    /// Returns whether all members have ended.
+    /// Returns whether all members have ended, and no copy is being erased.
     pub(super) fn is_idle(&self) -> bool {
-        self.members.values().all(|it| it.phase == Phase::Failed)
+        self.erasing.is_empty() && self.members.values().all(|it| it.phase == Phase::Failed)
     }
 
     /// Returns whether a host must request a member of `group`. `announced` lists the generations
@@ -342,14 +390,22 @@ impl MemberSupervisor {
             && left.is_none_or(|left| announced.any(|it| it != *left))
     }
 
-    fn answer(&mut self, group: GroupId, request: &MemberRequest, decision: Decision) {
-        let answer = Output::Answer(request.id, decision);
+    fn enqueue(&mut self, group: GroupId, request: QueuedRequest) {
+        self.waiting.entry(group).or_default().push_back(request);
+    }
+
+    fn answer(&mut self, group: GroupId, id: ClaimId, decision: Decision) {
+        let answer = Output::Answer(id, decision);
         self.outputs.push_back((group, answer));
     }
 
     fn release(&mut self, group: GroupId, id: ClaimId) {
         if let Some(waiting) = self.waiting.get_mut(&group) {
-            waiting.retain(|request| request.id != id);
+            waiting.retain(|request| request.id() != id);
+        }
+        if self.erasing.get(&group) == Some(&id) {
+            self.erasing.remove(&group);
+            self.outputs.push_back((group, Output::Vacant));
         }
         let Some(member) = self.members.get_mut(&group) else {
             return;
@@ -397,7 +453,7 @@ impl MemberSupervisor {
         while let Some(request) = waiting.front()
             && let Some(decision) = self.decide(group, request)
         {
-            self.answer(group, request, decision);
+            self.answer(group, request.id(), decision);
             waiting.pop_front();
         }
         if !waiting.is_empty() {
@@ -413,10 +469,66 @@ impl MemberSupervisor {
     }
 
     /// Carries out a request, or returns `None` if it must wait.
-    fn decide(&mut self, group: GroupId, request: &MemberRequest) -> Option<Decision> {
+    fn decide(&mut self, group: GroupId, request: &QueuedRequest) -> Option<Decision> {
         if self.is_shut_down {
             return Some(Decision::Refuse(Refusal::ShutDown));
         }
+        // Safety: a new member would vote with a log that is about to be erased.
+        if self.erasing.contains_key(&group) {
+            return None;
+        }
+        match request {
+            QueuedRequest::Member(request) => self.decide_member(group, request),
+            QueuedRequest::Leave(id) => self.decide_leave(group, *id),
+            QueuedRequest::Forget(id) => self.decide_forget(group, *id),
+        }
+    }
+
+    fn decide_leave(&mut self, group: GroupId, id: ClaimId) -> Option<Decision> {
+        let Some(member) = self.members.get_mut(&group) else {
+            return Some(Decision::Absent);
+        };
+        match member.phase {
+            Phase::Starting(_) | Phase::Stopping => None,
+            Phase::Failed => Some(Decision::Absent),
+            Phase::Running => {
+                member.closing.insert(id);
+                Some(Decision::Share)
+            }
+        }
+    }
+
+    fn decide_forget(&mut self, group: GroupId, id: ClaimId) -> Option<Decision> {
+        match self.members.get_mut(&group) {
+            None => {}
+            Some(member) if member.phase == Phase::Failed => {
+                self.members.remove(&group);
+                self.outputs.push_back((group, Output::ClearFailure));
+            }
+            Some(member) if member.phase == Phase::Running && member.closing.is_empty() => {
+                if member.copy == CopyState::Empty {
+                    return Some(Decision::Absent);
+                }
+                // Safety: the group counts on this copy for its majority, and can release it with
+                // `leave`.
+                if member.copy == CopyState::Available
+                    && !mutant!(member.settings.config, AvailableCopyErased)
+                {
+                    return Some(Decision::Refuse(Refusal::CopyInUse));
+                }
+                member.phase = Phase::Stopping;
+                self.outputs.push_back((group, Output::Discard));
+                return None;
+            }
+            Some(_) => return None,
+        }
+        // A host joins again, as it would with an empty disk.
+        self.left.remove(&group);
+        self.erasing.insert(group, id);
+        Some(Decision::Erase)
+    }
+
+    fn decide_member(&mut self, group: GroupId, request: &MemberRequest) -> Option<Decision> {
         let wanted = &*request.settings;
         let is_stored = self.members.get(&group).is_some_and(Member::is_stored);
         if is_stored && wanted.config.storage == Storage::InMemory {
@@ -450,9 +562,9 @@ impl MemberSupervisor {
             _ => return None,
         }
         let conflict = member.conflict(wanted);
-        let differs = member.is_passive || conflict.is_some() || member.preference != preference;
-        // Safety: an in-memory member would lose its state, and handles would lose their member.
-        if differs && member.is_replaceable() {
+        // Safety: an in-memory member would lose its state, and handles would lose their member. The
+        // other members would lose a voter if the new type or settings turned out to be wrong.
+        if conflict.is_some() && member.is_replaceable() {
             let ours = wanted.signature;
             let theirs = member.settings.signature;
             if is_stored && ours != theirs {
@@ -487,7 +599,7 @@ impl MemberSupervisor {
             preference,
             is_passive: request.joiner == Joiner::Store,
             is_hosted,
-            has_data: false,
+            copy: CopyState::Empty,
             is_refused: false,
             handles: handle.into_iter().collect(),
             closing: BTreeSet::new(),

@@ -24,21 +24,28 @@ enum Op {
     /// Declares a host for the settings of `Writer`, which then requests a member if necessary.
     Host,
     Store,
+    /// A call of `leave` on a handle.
+    HandleLeave,
     Leave,
+    Forget,
+    LoseQuorum,
     /// The member ends by itself.
     Fail,
     Delete,
     ShutDown,
 }
 
-const OPERATIONS: [Op; 10] = [
+const OPERATIONS: [Op; 13] = [
     Op::Writer,
     Op::Reader,
     Op::Stranger,
     Op::Machine,
     Op::Host,
     Op::Store,
+    Op::HandleLeave,
     Op::Leave,
+    Op::Forget,
+    Op::LoseQuorum,
     Op::Fail,
     Op::Delete,
     Op::ShutDown,
@@ -66,6 +73,7 @@ struct Process {
     ending: Option<Ending>,
     usage: Usage,
     votes: bool,
+    copy: CopyState,
 }
 
 /// A driver that records what it was told, and checks each output against that record.
@@ -117,6 +125,15 @@ impl Node {
         self.has_host && matches!(starter, Op::Writer | Op::Reader | Op::Host)
     }
 
+    fn is_erasing(&self) -> bool {
+        self.operations.contains(&(Op::Forget, Progress::Holding))
+    }
+
+    /// Returns whether the member is a collection, and can therefore be shared.
+    fn is_collection(&self, process: &Process) -> bool {
+        !matches!(self.operations[process.starter].0, Op::Machine | Op::Store)
+    }
+
     fn input(&mut self, input: Input, config: &Config) {
         self.supervisor.handle(GROUP, input);
         self.drain(config);
@@ -131,10 +148,18 @@ impl Node {
                 }
                 Output::SetUsage(usage) => self.process.as_mut().unwrap().usage = usage,
                 Output::SetPreference(_) => self.process.as_mut().unwrap().votes = true,
+                Output::Discard => {
+                    let process = self.process.as_mut().expect("a member exists");
+                    assert!(process.is_started, "a starting member cannot stop");
+                    let is_stranded = process.copy == CopyState::Stranded;
+                    assert!(is_stranded, "an available copy is erased");
+                    process.ending.get_or_insert(Ending::Stopped);
+                }
                 Output::ShutDown | Output::Restart => {
                     let process = self.process.expect("a member exists");
                     let is_used = self.has_handle() || self.is_hosted(&process);
-                    let is_lost = output == Output::Restart && config.storage == Storage::InMemory;
+                    let is_lost = output == Output::Restart
+                        && (config.storage == Storage::InMemory || self.is_collection(&process));
                     assert!(
                         self.is_shut_down || !(is_used || is_lost),
                         "a member was stopped"
@@ -150,8 +175,10 @@ impl Node {
     fn answered(&mut self, index: usize, decision: &Decision) {
         let (operation, progress) = self.operations[index];
         assert_eq!(progress, Progress::Waiting, "an answer is not awaited");
+        let is_granted = !matches!(decision, Decision::Refuse(_));
+        assert!(!(is_granted && self.is_erasing()), "a copy is being erased");
         self.operations[index].1 = Progress::Holding;
-        if !matches!(decision, Decision::Refuse(_)) {
+        if is_granted {
             let is_foreign = self.has_host && operation == Op::Stranger;
             assert!(!is_foreign, "a hosted group has another type");
         }
@@ -164,6 +191,7 @@ impl Node {
                     ending: None,
                     usage,
                     votes: preference.is_some(),
+                    copy: CopyState::Empty,
                 });
             }
             Decision::Share => {
@@ -172,23 +200,33 @@ impl Node {
                 let contents = |it| settings(it, &Config::default()).contents;
                 let running = contents(self.operations[process.starter].0);
                 assert!(
-                    running.is_some() && running == contents(operation),
+                    operation == Op::Leave || (running.is_some() && running == contents(operation)),
                     "different types share a member"
                 );
+            }
+            Decision::Erase => assert!(self.process.is_none(), "a running member is erased"),
+            Decision::Absent => {
+                self.operations[index].1 = Progress::Done;
+                let is_unaffected =
+                    |it: Process| operation == Op::Forget && it.copy == CopyState::Empty;
+                assert!(self.process.is_none_or(is_unaffected), "a member is missed");
             }
             Decision::Refuse(ref refusal) => {
                 self.operations[index].1 = Progress::Done;
                 let is_justified = match refusal {
                     Refusal::ShutDown => self.is_shut_down,
                     Refusal::Hosted { .. } => self.has_host && operation == Op::Stranger,
-                    _ if !is_handle(operation) => true,
+                    Refusal::CopyInUse => self
+                        .process
+                        .is_some_and(|it| it.copy == CopyState::Available),
+                    _ if !is_handle(operation) => !matches!(operation, Op::Leave | Op::Forget),
                     _ => self.process.is_some_and(|it| {
                         let types = [self.operations[it.starter].0, operation];
                         let are_equal = types == [Op::Stranger; 2]
                             || !types
                                 .iter()
                                 .any(|it| matches!(it, Op::Stranger | Op::Machine));
-                        !are_equal && (self.has_handle() || self.is_hosted(&it))
+                        !are_equal && (self.has_handle() || self.is_collection(&it))
                     }),
                 };
                 assert!(is_justified, "{operation:?} is refused: {refusal}");
@@ -236,11 +274,24 @@ impl Node {
                 self.supervisor.shut_down();
                 self.drain(config);
             }
-            (Progress::New, Op::Leave | Op::Fail | Op::Delete) if !is_running => return false,
-            (Progress::New, Op::Leave) => {
+            (Progress::New, Op::HandleLeave | Op::LoseQuorum | Op::Fail | Op::Delete)
+                if !is_running =>
+            {
+                return false;
+            }
+            (Progress::New, Op::HandleLeave) => {
                 self.operations[index].1 = Progress::Holding;
                 self.input(Input::Closing(id), config);
             }
+            (Progress::New, Op::Leave) => {
+                self.operations[index].1 = Progress::Waiting;
+                self.input(Input::Leave(id), config);
+            }
+            (Progress::New, Op::Forget) => {
+                self.operations[index].1 = Progress::Waiting;
+                self.input(Input::Forget(id), config);
+            }
+            (Progress::New, Op::LoseQuorum) => self.report(CopyState::Stranded, config),
             (Progress::New, Op::Fail | Op::Delete) => {
                 self.process.as_mut().unwrap().ending = Some(match operation {
                     Op::Fail => Ending::Failed,
@@ -258,7 +309,12 @@ impl Node {
         true
     }
 
-    /// Completes the start or the end of the member. Returns `false` if it is not changing.
+    fn report(&mut self, copy: CopyState, config: &Config) {
+        self.process.as_mut().unwrap().copy = copy;
+        self.input(Input::Status(copy), config);
+    }
+
+    /// Lets the member start, join a generation or end. Returns `false` if it is not changing.
     fn advance(&mut self, config: &Config) -> bool {
         match &mut self.process {
             Some(process) if !process.is_started => {
@@ -277,6 +333,9 @@ impl Node {
                 }
                 self.input(Input::Ended(ending), config);
             }
+            Some(process) if process.copy == CopyState::Empty => {
+                self.report(CopyState::Available, config);
+            }
             _ => return false,
         }
         true
@@ -284,11 +343,17 @@ impl Node {
 
     /// Checks the state that the node reaches without further requests.
     fn check_settled(mut self, config: &Config) {
-        let leaves = |it: &(Op, Progress)| *it == (Op::Leave, Progress::Holding);
-        while let Some(index) = self.operations.iter().position(leaves) {
-            self.step(index, config);
+        let is_temporary = |(operation, progress): &(Op, Progress)| {
+            matches!(operation, Op::HandleLeave | Op::Leave | Op::Forget)
+                && *progress == Progress::Holding
+        };
+        loop {
+            if let Some(index) = self.operations.iter().position(is_temporary) {
+                self.step(index, config);
+            } else if !self.advance(config) {
+                break;
+            }
         }
-        while self.advance(config) {}
         let is_waiting = self.operations.iter().any(|it| it.1 == Progress::Waiting);
         assert!(!is_waiting, "a request is never answered");
         let is_idle = self.supervisor.is_idle();
@@ -377,6 +442,7 @@ fn deliberate_bugs_are_detected() {
     let test = |mutant| all_orders_of(3, mutant);
     let bugs: &[MutantTest<Option<Mutant>>] = &[
         (Mutant::UsedMemberRestarted, test, "a member was stopped"),
+        (Mutant::AvailableCopyErased, test, "an available copy"),
         (Mutant::ConflictIgnored, test, "different types share"),
         (Mutant::DeclarationIgnored, test, "has another type"),
         (Mutant::StartedWhileStopping, test, "two members"),
@@ -518,7 +584,7 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
         (in_memory, Refusal::Stored),
         (other_machine, Refusal::Incompatible(difference)),
     ] {
-        for has_data in [false, true] {
+        for copy in [CopyState::Empty, CopyState::Available] {
             let mut supervisor = MemberSupervisor::default();
             let passive = request(0, Joiner::Store, settings(Op::Store, &config));
             supervisor.handle(GROUP, passive);
@@ -526,10 +592,10 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
             // The request waits, because the member is still starting.
             supervisor.handle(GROUP, request(1, Joiner::Application, wanted.clone()));
             // A member loses its data if the group is deleted.
-            supervisor.handle(GROUP, Input::Status { has_data: true });
-            supervisor.handle(GROUP, Input::Status { has_data });
+            supervisor.handle(GROUP, Input::Status(CopyState::Available));
+            supervisor.handle(GROUP, Input::Status(copy));
             let mut expected = Output::Restart;
-            if has_data {
+            if copy == CopyState::Available {
                 expected = Output::Answer(ClaimId(1), Decision::Refuse(refusal.clone()));
             }
             supervisor.handle(GROUP, Input::Started);

@@ -67,6 +67,8 @@ pub(in crate::groups) enum Event {
     Descriptor(Bytes),
     /// Stops the member gracefully.
     ShutDown,
+    /// Stops the member like a crash, because its copy will be erased.
+    Discard,
     /// Ends a member that should store only the record of a deletion, even if that is damaged.
     RewriteRecord,
 }

@@ -162,6 +162,8 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    /// Whether the member has received [`Event::Discard`].
+    is_discarded: bool,
     /// Whether another member requires tickets, although this one does not.
     lacks_validators: bool,
     /// Whether the last damage that was counted is not known to be repaired.
@@ -203,6 +205,7 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
+            is_discarded: false,
             lacks_validators: false,
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
@@ -402,6 +405,10 @@ impl GroupWorker {
                 return;
             }
             Event::ShutDown => Input::ShutDownBy(now + self.parts.departure_window),
+            Event::Discard => {
+                self.is_discarded = true;
+                Input::Restart
+            }
             Event::RewriteRecord if self.parts.machine.status().generation.is_some() => return,
             Event::RewriteRecord => Input::ForceDelete,
             Event::TransferLeadership(target, reply) => {

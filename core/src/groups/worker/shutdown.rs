@@ -22,6 +22,7 @@ impl GroupWorker {
         let is_volatile = self.config().storage == consensus::Storage::InMemory;
         let reason = match reason {
             Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
+            Stopped::ShutDown if self.is_discarded => Stopped::Left,
             reason => reason,
         };
         self.log.stopped(&reason);
@@ -73,7 +74,8 @@ impl GroupWorker {
         let is_refused = is_mismatch(&reason) && !self.published.has_been_online;
         self.notice(GroupEvent::Stopped(reason));
         let machine = &self.parts.machine;
-        let is_permanent = machine.ends_permanently();
+        // `forget` has the effect of an empty disk, which answers no former peer.
+        let is_permanent = machine.ends_permanently() && !self.is_discarded;
         let is_deleted = machine.is_deleted();
         let must_delete = machine.must_delete_store() || is_deleted;
         let cleanup = if is_deleted {

@@ -145,16 +145,24 @@ impl EventWriter {
 
     /// Returns a future that removes the files. It must run after the Raft state is deleted.
     pub(crate) fn removal(&self) -> BoxFuture<'static, Result<(), StorageError>> {
-        let disk = self.disk.clone();
-        let group = self.group;
-        let runtime = self.store.tasks.runtime().clone();
-        Box::pin(async move {
-            let remove = move || remove_all(&*disk, group);
-            let removed = run_blocking(&*runtime, "remove events", remove).await;
-            let removed = removed.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
-            removed.map_err(|error| disk_error(&error, "removing events"))
-        })
+        remove_events(&self.store.tasks, self.disk.clone(), self.group)
     }
+}
+
+/// Returns a future that removes the event files of `group`. It must run after the Raft state is
+/// deleted.
+pub(crate) fn remove_events(
+    tasks: &Tasks,
+    disk: Arc<dyn Disk>,
+    group: GroupId,
+) -> BoxFuture<'static, Result<(), StorageError>> {
+    let runtime = tasks.runtime().clone();
+    Box::pin(async move {
+        let remove = move || remove_all(&*disk, group);
+        let removed = run_blocking(&*runtime, "remove events", remove).await;
+        let removed = removed.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
+        removed.map_err(|error| disk_error(&error, "removing events"))
+    })
 }
 
 impl EventStore {

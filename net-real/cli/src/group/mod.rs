@@ -6,6 +6,7 @@
 mod archive;
 mod backup;
 mod credentials;
+mod forget;
 mod log;
 mod plan;
 mod progress;
@@ -66,6 +67,16 @@ pub(crate) async fn run(arguments: OperatorArguments, action: Action) -> Result<
                 Action::Backup(_, except) => backup::create(observer, options, except).await,
                 _ => restore::restore(observer, options).await,
             };
+        }
+        if let Action::Forget(node) = &action {
+            let options = forget::ForgetOptions {
+                credentials: &credentials,
+                group: &group,
+                node,
+                dry_run,
+                yes,
+            };
+            return forget::forget(observer, options).await;
         }
         let target = Target::find(observer, &group, &credentials).await?;
         if target.has_unchecked_tickets {

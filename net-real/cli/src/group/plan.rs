@@ -20,6 +20,8 @@ pub(crate) enum Action {
     Transfer,
     /// The voter to remove, identified by its name or a prefix of its id.
     Remove(String),
+    /// The node whose copy to erase, identified by its name or a prefix of its id.
+    Forget(String),
     Recover,
     DeclareLost,
     /// The generation to keep, identified by a prefix of its id.
@@ -207,8 +209,8 @@ impl Plan {
             }
             Action::Retention(change) => log::plan_retention(group, change)?,
             Action::ConsumerGroup(name, action) => log::plan_consumer_group(group, name, action)?,
-            Action::Backup(..) | Action::Restore(_) => {
-                return Err("backup and restore do not use a plan".to_owned());
+            Action::Backup(..) | Action::Restore(_) | Action::Forget(_) => {
+                return Err("backup, restore and forget do not use a plan".to_owned());
             }
         };
         Ok(Self {
@@ -326,7 +328,7 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
     })
 }
 
-fn list(peers: &[PeerId]) -> String {
+pub(super) fn list(peers: &[PeerId]) -> String {
     let peers: Vec<String> = peers.iter().map(PeerId::short).collect();
     if peers.is_empty() {
         "unknown voters".to_owned()

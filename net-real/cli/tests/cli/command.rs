@@ -228,12 +228,20 @@ async fn an_operator_creates_deletes_and_restores_a_group() {
     operate(&["create", "stock"], 0, "done").await;
     stock.insert(1, 2).await.unwrap();
     operate(&["create", "stock"], 1, "exists").await;
+    let id = stock.group_id().to_string();
+    let peer = node.local().id().to_string();
+    operate(&["forget", &id, &peer], 1, "has not lost its quorum").await;
+    operate(&["forget", &id, "nobody"], 1, "no reachable node matches").await;
     operate(&["backup", "stock", file], 0, "done").await;
     operate(&["delete", "stock"], 0, "the group is deleted").await;
     // The group is already deleted. This call only waits until it has stopped on this node.
     stock.delete().await.unwrap();
 
+    // No node reports the group now, so the command must use the id.
+    operate(&["forget", &id, &peer], 1, "not a member").await;
+
     let stock = open().await;
+    operate(&["forget", &id, &peer], 0, "has no copy").await;
     operate(&["restore", "stock", file], 0, "creates group stock").await;
     bounded(async { stock.online().await.unwrap() }).await;
     assert_eq!(stock.get(&1), Some(2));

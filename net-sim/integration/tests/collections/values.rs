@@ -1,7 +1,9 @@
 //! Tests values that contain hash tables or validated ids.
 #![expect(clippy::disallowed_types, reason = "applications use hash collections")]
 
+use std::cell::Cell;
 use std::collections::HashMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use rust_decimal::Decimal;
@@ -86,11 +88,9 @@ struct Order {
 
 #[test]
 fn stored_order_with_a_validated_id_retains_its_meaning() {
-    async fn run(network: Network) -> AppResult {
-        let config = CollectionConfig::default().with_storage(Storage::Durable);
-        let id = Ulid::from_parts(1, 2);
+    async fn write(network: Network, config: CollectionConfig, id: Ulid) -> AppResult {
         let old = Map::builder(&network, "orders")
-            .with_config(config.clone())
+            .with_config(config)
             .online_writer()
             .await?;
         old.insert(
@@ -104,7 +104,9 @@ fn stored_order_with_a_validated_id_retains_its_meaning() {
             },
         )
         .await?;
-        drop(old);
+        Ok(())
+    }
+    async fn read(network: Network, config: CollectionConfig, id: Ulid) -> AppResult {
         let new = Map::<Decimal, Order>::builder(&network, "orders")
             .with_config(config)
             .online_writer()
@@ -124,9 +126,34 @@ fn stored_order_with_a_validated_id_retains_its_meaning() {
         assert_eq!(removed.map(|executed| executed.output), Ok(Some(order)));
         Ok(())
     }
+    // A process uses a collection with one type, so the second boot has the new one.
+    let finished = Rc::new(Cell::new(0));
+    let of_script = finished.clone();
+    let run = move |network| {
+        let finished = finished.clone();
+        async move {
+            let config = CollectionConfig::default().with_storage(Storage::Durable);
+            let id = Ulid::from_parts(1, 2);
+            match finished.get() {
+                0 => write(network.clone(), config, id).await?,
+                _ => read(network.clone(), config, id).await?,
+            }
+            finished.set(finished.get() + 1);
+            std::future::pending().await
+        }
+    };
     Simulation::new(1)
         .duration(Duration::from_secs(180))
-        .host_with("a", |builder| builder.with_data_dir("data"), run)
+        .service_with("a", |builder| builder.with_data_dir("data"), run)
+        .script(move |control| {
+            let finished = of_script.clone();
+            async move {
+                control.wait_until(|| finished.get() == 1).await;
+                control.crash("a");
+                control.restart("a");
+                control.wait_until(|| finished.get() == 2).await;
+            }
+        })
         .run()
         .unwrap();
 }

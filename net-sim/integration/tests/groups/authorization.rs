@@ -129,6 +129,7 @@ fn every_command_requires_all_proofs_of_a_writer() {
                 Operation::Remove(a),
                 Operation::Recover,
                 Operation::Skip(Cursor::ZERO),
+                Operation::Forget,
                 Operation::Create,
                 Operation::Delete,
             ] {

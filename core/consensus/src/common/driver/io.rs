@@ -95,8 +95,8 @@ pub enum Input {
     /// leadership, and a learner replaces it as a voter if possible. An in-memory member leaves the
     /// group.
     ShutDownBy(Instant),
-    /// Stops a durable member immediately and without a change of the voters, because the node is
-    /// about to start the member again with another state machine.
+    /// Stops the member immediately and without a change of the voters. The node is about to start
+    /// the member again with another state machine, or to erase its copy.
     Restart,
     /// Sets whether the application has stopped using the group. A standby member continues to
     /// vote and to apply entries, but other members are preferred as voters and as the leader.

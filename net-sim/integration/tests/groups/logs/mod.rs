@@ -7,6 +7,7 @@ mod appending;
 mod clients;
 mod cluster;
 mod consumer_groups;
+mod forgetting;
 mod keys_and_ids;
 mod refused_opens;
 mod sequencer;

@@ -1,8 +1,11 @@
 //! An open that is refused must not cost a durable group a voter.
 
+use futures_util::future::join;
 use smalti_base::id::UniqueId;
 use smalti_core::collections::{Map, MapWriter};
-use smalti_core::groups::{ApplyContext, GroupStatus, Serialized, StateMachine, Storage};
+use smalti_core::groups::{
+    ApplyContext, ConsensusConfig, GroupStatus, Serialized, StateMachine, Stopped, Storage,
+};
 use smalti_core::{Error, ErrorKind, GroupKey, Network};
 use smalti_sim::{AppResult, sleep};
 
@@ -42,14 +45,19 @@ fn a_refused_open_does_not_restart_a_member_without_a_handle() {
         let keys = Map::<String, u32>::builder(&node, "map").with_config(durable());
         let values = Map::<u32, String>::builder(&node, "map").with_config(durable());
         let storage = Map::<u32, u32>::builder(&node, "map").with_config(in_memory());
+        let consensus = ConsensusConfig::default().with_max_voters(3);
+        let other = durable().with_consensus_config(consensus);
+        let settings = Map::<u32, u32>::builder(&node, "map").with_config(other);
         let errors = [
+            settings.writer().await.err(),
             keys.reader().await.err(),
             values.online_writer().await.err(),
             storage.writer().await.err(),
         ];
         let kinds = [
-            ErrorKind::Incompatible,
-            ErrorKind::Incompatible,
+            ErrorKind::AlreadyExists,
+            ErrorKind::AlreadyExists,
+            ErrorKind::AlreadyExists,
             ErrorKind::InvalidInput,
         ];
         assert_eq!(errors.map(|it| it.map(|it| it.kind())), kinds.map(Some));
@@ -84,6 +92,22 @@ fn a_passive_member_resumes_with_its_settings_after_a_refused_open() {
             assert_c_votes(cluster, &a).await
         });
     }
+}
+
+#[test]
+fn leave_waits_for_an_open_that_restarts_a_passive_member() {
+    run(3, async |cluster| {
+        let [a, _b] = three_voters(cluster).await?;
+        cluster.reboot(&["c"]).await;
+        sleep(5 * SECOND).await;
+        let node = cluster.node("c");
+        assert!(status_of(&node).flags.is_passive);
+        let open = Map::<u32, u32>::builder(&node, "map").with_config(durable());
+        let (opened, left) = soon(join(open.writer(), node.groups().leave(a.group_id()))).await;
+        left?;
+        assert_eq!(opened?.status().stopped, Some(Stopped::Left));
+        Ok(())
+    });
 }
 
 #[test]
