@@ -133,6 +133,7 @@ mutants! {
     UsedMemberRestarted: "opening never stops a collection, a log, or a member with a handle",
     AvailableCopyErased: "`forget` erases no copy that has its quorum and is not suspended",
     UncheckedTicketAccepted: "a node that cannot check a ticket accepts only a named operator",
+    DroppedWriterLeaves: "an in-memory voter of a collection or a log survives its handles",
     ConflictIgnored: "a handle shares a member only if their types and settings are equal",
     DeclarationIgnored: "a hosted group is opened only with the declared type and settings",
     StartedWhileStopping: "a member starts only after the node's previous one has ended",

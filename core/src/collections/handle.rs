@@ -34,10 +34,11 @@ pub(super) type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, Wr
 /// it costs the writers only bandwidth. Reads use the local replica and may be stale.
 /// [`strong`](Self::strong) provides linearizable reads.
 ///
-/// Clones share the replica. Dropping the last clone stops the replica. If the collection is in
-/// memory, the node also leaves it. If the collection is durable, the node remains a member until
-/// it calls [`leave`](GroupAdmin::leave), as it does across a restart. In both cases the collection
-/// can be opened again immediately, and opening waits until the previous replica has stopped.
+/// Clones share the replica. After the last handle is dropped, the node remains a member of a
+/// durable collection. It also remains a member of an in-memory collection that it has joined with
+/// a writer that may vote, so that no write is lost. Call [`leave`](GroupAdmin::leave) or
+/// [`delete`](GroupAdmin::delete) to end such a membership. In all other cases, the node leaves.
+/// The collection can always be opened again immediately.
 ///
 /// A reader dereferences to a read-only [`GroupAdmin`], which reports the status of the group.
 ///

@@ -45,8 +45,7 @@ pub(super) enum OpenMode {
     OnlineWriter,
 }
 
-/// An open collection. When the last reference is dropped, the node leaves the collection, unless
-/// the collection is durable or hosted.
+/// An open collection. See [`Reader`](super::Reader) for the effect of dropping it.
 pub(super) struct OpenCollection {
     pub(super) id: StoreId,
     pub(super) access: Arc<CollectionAccess>,
@@ -194,6 +193,10 @@ impl OpenCollection {
             match mode {
                 OpenMode::Reader | OpenMode::Writer => {}
                 OpenMode::OnlineReader | OpenMode::OnlineWriter => opened.wait_online().await?,
+            }
+            // The leases of a node end with its handles, so its member has nothing to preserve.
+            if CollectionKind::of(collection.kind.into()) != Some(CollectionKind::Leases) {
+                opened.group.retain_member();
             }
             Ok(Arc::new(opened))
         })

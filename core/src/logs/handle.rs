@@ -32,8 +32,9 @@ use crate::runtime::BoxFuture;
 /// A replicated, append-only sequence of messages.
 ///
 /// Every node that opens the log stores its retained messages. Clones share one membership, and
-/// dropping the last clone has the same effect as for a [`Group`](crate::Group). The handle
-/// dereferences to a [`GroupAdmin`], which monitors, recovers, leaves and deletes the log.
+/// dropping the last clone has the same effect as for a [collection](crate::collections::Reader).
+/// A node that may vote therefore remains a member. The handle dereferences to a [`GroupAdmin`],
+/// which monitors, recovers, leaves and deletes the log.
 ///
 /// A [client](CollectionBuilder::client) has the type `Log<T, Gateway>`, and dereferences to its
 /// [`Gateway`]. It stores nothing, and otherwise has the same methods and guarantees as a member.
@@ -77,6 +78,7 @@ impl<T: 'static> Replicated for Log<T> {
             if is_online {
                 catch_up(&joined.group, retention).await?;
             }
+            joined.group.retain_member();
             let member = LogAccess::member(network, &joined, config.version);
             Ok(Self::with(joined.group.share(true), member))
         })

@@ -24,7 +24,7 @@ use smalti_consensus::{Difference, Index, Position};
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stopped {
-    /// The node has left the group, or its last handle was dropped.
+    /// The node has left the group, or has [erased its copy](crate::groups::Groups::forget).
     #[error("this node has left the group")]
     Left,
     /// The node has shut down.

@@ -216,7 +216,7 @@ impl Script {
         self.journal().coverage.reach(MINORITY_FAILED);
     }
 
-    /// Deletes the group or drops all of its handles, and checks that nothing remains.
+    /// Deletes the group or ends all of its members, and checks that nothing remains.
     async fn clean_up(&self, members: &[usize], seed: u64) {
         let is_hosted = self
             .journal()
@@ -239,6 +239,10 @@ impl Script {
                 Ok(())
             })
             .await;
+        } else if self.run.setup.subject == Subject::Map {
+            // Only the members of leases end with their handles.
+            self.on_each(members, "leave the group", AppProcess::leave_all)
+                .await;
         }
         self.on_each(members, "end the tasks of the group", async |process| {
             process.handles.take();

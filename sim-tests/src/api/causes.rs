@@ -257,6 +257,7 @@ impl Journal {
         self.handles.iter().any(|handle| {
             let end = self.end_of(handle);
             end.until(end).overlaps(period)
+                || self.may_end_in(handle, period)
                 || handle
                     .period
                     .from

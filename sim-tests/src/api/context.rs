@@ -88,15 +88,44 @@ impl Journal {
 
     /// Returns the time at which the application ended the member or the client of a handle.
     pub(super) fn end_of(&self, handle: &HandleRecord) -> Stamp {
+        self.end_within(handle, handle.period)
+    }
+
+    /// Returns whether `handle` is a writer of an in-memory map, whose member survives the handle
+    /// once it has joined a generation.
+    fn is_retained(&self, handle: &HandleRecord) -> bool {
+        !self.setup.is_durable
+            && self.setup.subject == Subject::Map
+            && matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
+    }
+
+    /// Like [`end_of`](Self::end_of), but dropping a retained writer does not end its member.
+    fn end_of_member(&self, handle: &HandleRecord) -> Stamp {
+        if self.is_retained(handle) {
+            self.end_within(handle, handle.period.from.until(Stamp::NEVER))
+        } else {
+            self.end_of(handle)
+        }
+    }
+
+    fn end_within(&self, handle: &HandleRecord, period: Period) -> Stamp {
         let is_member = handle.role != HandleRole::Client;
         let departure = self
-            .first_departure(handle.process, handle.period)
+            .first_departure(handle.process, period)
             .filter(|_| is_member);
-        let ends = [departure, self.first_deletion(handle.period)]
+        let ends = [departure, self.first_deletion(period)]
             .into_iter()
             .flatten();
         let stopped = self.process(handle.process).stopped;
-        ends.fold(handle.period.until.min(stopped), Stamp::min)
+        ends.fold(period.until.min(stopped), Stamp::min)
+    }
+
+    /// Returns whether the member of `handle` may have ended in `period`. A writer that was dropped
+    /// before it came online may or may not have retained its member.
+    pub(super) fn may_end_in(&self, handle: &HandleRecord, period: Period) -> bool {
+        let dropped = Some(self.end_of(handle)).filter(|_| handle.online == Stamp::NEVER);
+        let mut ends = dropped.into_iter().chain([self.end_of_member(handle)]);
+        ends.any(|end| end.until(end).overlaps(period))
     }
 
     /// Returns whether the open of a handle has failed because of another declaration.
@@ -113,7 +142,7 @@ impl Journal {
         if handle.role == HandleRole::Client || self.is_rejected(index) {
             return None;
         }
-        if !self.setup.is_durable {
+        if !self.setup.is_durable && !self.is_retained(handle) {
             return Some(handle.period);
         }
         // The member survives its handle. These observations prove that it has ended.
@@ -145,7 +174,7 @@ impl Journal {
         bound.map(|(_, it)| self.process(it.process).node).collect()
     }
 
-    /// Returns each period in which a writer was online and in use, with its process.
+    /// Returns each period in which a writer was online and had not ended, with its process.
     fn writers(&self) -> impl Iterator<Item = OnlineWriter> {
         let is_writer = |handle: &&HandleRecord| {
             matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
@@ -158,7 +187,7 @@ impl Journal {
         let writers = self.handles.iter().filter(is_writer);
         let writers = writers.map(|handle| OnlineWriter {
             node: self.process(handle.process).node,
-            period: handle.online.until(self.end_of(handle)),
+            period: handle.online.until(self.end_of_member(handle)),
         });
         writers.filter(|writer| writer.period.from < writer.period.until)
     }
@@ -254,7 +283,7 @@ impl Journal {
         }
         let nearby = period.from.minus(FAILOVER).until(period.until);
         let is_of_others = |it: &&HandleRecord| self.process(it.process).node != fault.node;
-        let ends = |it: &HandleRecord| self.end_of(it).until(self.end_of(it)).overlaps(nearby);
+        let ends = |it: &HandleRecord| self.may_end_in(it, nearby);
         match fault.action {
             NodeAction::Crash if self.may_be_member(fault.node, fault.period.from) => {
                 // Once three writers are online, any one of them may crash.

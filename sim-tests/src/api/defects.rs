@@ -258,9 +258,7 @@ fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
         let nearby = from
             .minus(journal.propagation())
             .until(from.plus(journal.propagation()));
-        let ends_nearby = |old: &HandleRecord| {
-            old.opened < from && nearby.contains(journal.end_of(old).until(journal.end_of(old)))
-        };
+        let ends_nearby = |old: &HandleRecord| old.opened < from && journal.may_end_in(old, nearby);
         let opening = from.until(new.online.min(new.period.until));
         opening.length() > FAILOVER / 2
             && !journal.has_writer(nearby)

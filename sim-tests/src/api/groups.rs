@@ -115,7 +115,7 @@ impl AppProcess {
         Ok(())
     }
 
-    async fn leave_all(&self) -> Result<(), Error> {
+    pub(super) async fn leave_all(&self) -> Result<(), Error> {
         for group in self.network.groups().joined() {
             let call = self.begin(Method::Leave, None);
             call.end(self.network.groups().leave(group).await)?;

@@ -126,6 +126,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UsedMemberRestarted
         | Mutant::AvailableCopyErased
         | Mutant::UncheckedTicketAccepted
+        | Mutant::DroppedWriterLeaves
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping

@@ -87,6 +87,12 @@ impl<M: StateMachine> Group<M> {
         &self.membership.groups
     }
 
+    /// Makes an in-memory member survive its handles, if this handle may vote. A collection or a log
+    /// calls this once its open can no longer fail or be cancelled.
+    pub(crate) fn retain_member(&self) {
+        self.membership.claim.retain();
+    }
+
     /// Returns the group's name in logs and metrics.
     pub(crate) fn name(&self) -> &Name {
         &self.membership.name

@@ -26,7 +26,8 @@ use crate::watch;
 
 /// One opening of a group by the application, which the clones of its handle share.
 ///
-/// When the last one is dropped, the node leaves the group, unless the group is durable or hosted.
+/// When the last one is dropped, the node leaves the group, unless the group is durable, hosted or
+/// [retained](Claim::retain).
 pub(in crate::groups) struct Membership {
     /// A copy whose queue has the command timeout of this handle.
     member: LocalMember,

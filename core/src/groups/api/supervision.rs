@@ -76,6 +76,11 @@ impl Claim {
         answer.await.expect("only the claim removes its sender")
     }
 
+    /// See [`Input::Retain`].
+    pub(super) fn retain(&self) {
+        self.groups.supervise(self.group, Input::Retain(self.id));
+    }
+
     /// Makes further requests wait until this claim has ended.
     pub(super) fn close(&self) {
         self.groups.supervise(self.group, Input::Closing(self.id));

@@ -12,6 +12,8 @@
 //! 5. A request that is known to be incompatible with the stored data does not stop the member.
 //! 6. A request to leave never receives a member that is starting or stopping.
 //! 7. No member runs while the node's copy is being erased.
+//! 8. An in-memory member ends with its last handle, unless it is hosted, or is
+//!    [retained](Input::Retain) and belongs to a generation.
 //!
 //! A restarted member loads its state from the disk as it would after a crash. If it rejects that
 //! state, the store resumes the group once the last handle is gone.
@@ -91,6 +93,9 @@ pub(super) enum Input {
     Leave(ClaimId),
     /// Requests the permission to erase the node's copy.
     Forget(ClaimId),
+    /// The claim has opened a collection or a log. If the claim may vote, an in-memory member no
+    /// longer ends with its last handle.
+    Retain(ClaimId),
     /// The claim is about to be released, or may end the member. Requests wait for its release.
     Closing(ClaimId),
     /// The request was cancelled or has failed, or its handle was dropped.
@@ -198,6 +203,8 @@ struct Member {
     preference: Option<LeadershipPreference>,
     is_passive: bool,
     is_hosted: bool,
+    /// See [`Input::Retain`].
+    is_retained: bool,
     copy: CopyState,
     /// Whether the member has ended with [`Ending::Refused`].
     is_refused: bool,
@@ -216,6 +223,15 @@ impl Member {
             is_standby: self.handles.is_empty() && !self.is_hosted,
             may_create: self.handles.values().any(creates),
         }
+    }
+
+    /// Returns whether the member is in memory, and nothing requires it any longer.
+    fn is_disposable(&self) -> bool {
+        // Safety: the member may have the only copy of acknowledged writes.
+        let has_writes = self.is_retained
+            && self.copy != CopyState::Empty
+            && !mutant!(self.settings.config, DroppedWriterLeaves);
+        self.settings.config.storage == Storage::InMemory && self.usage().is_standby && !has_writes
     }
 
     /// Returns whether the member has no state machine to share, and can be restarted without
@@ -289,6 +305,14 @@ impl MemberSupervisor {
             (Input::Released(id), _) => self.release(group, id),
             (Input::Ended(ending), _) => self.end(group, ending),
             (_, None) => {}
+            (Input::Retain(id), Some(member)) => {
+                let preference = member
+                    .handles
+                    .get(&id)
+                    .and_then(|it| it.settings.preference);
+                member.is_retained |=
+                    preference.is_some_and(|it| it != LeadershipPreference::Observer);
+            }
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
             (Input::Started, Some(member)) => member.phase = Phase::Running,
             (Input::Status(copy), Some(member)) => member.copy = copy,
@@ -442,12 +466,11 @@ impl MemberSupervisor {
             self.end(group, Ending::Stopped);
         }
         let member = self.members.get_mut(&group);
-        if let Some(member) = member.filter(|it| it.phase == Phase::Running) {
-            let is_in_memory = member.settings.config.storage == Storage::InMemory;
-            if self.is_shut_down || (is_in_memory && member.usage().is_standby) {
-                member.phase = Phase::Stopping;
-                self.outputs.push_back((group, Output::ShutDown));
-            }
+        if let Some(member) = member.filter(|it| it.phase == Phase::Running)
+            && (self.is_shut_down || member.is_disposable())
+        {
+            member.phase = Phase::Stopping;
+            self.outputs.push_back((group, Output::ShutDown));
         }
         let mut waiting = self.waiting.remove(&group).unwrap_or_default();
         while let Some(request) = waiting.front()
@@ -599,6 +622,7 @@ impl MemberSupervisor {
             preference,
             is_passive: request.joiner == Joiner::Store,
             is_hosted,
+            is_retained: false,
             copy: CopyState::Empty,
             is_refused: false,
             handles: handle.into_iter().collect(),

@@ -59,6 +59,8 @@ enum Progress {
     Waiting,
     /// The operation holds a claim on the current member.
     Holding,
+    /// Like `Holding`, and the open of a collection has succeeded.
+    Opened,
     /// The operation holds a claim on a member that has ended.
     Stale,
     Done,
@@ -73,6 +75,8 @@ struct Process {
     ending: Option<Ending>,
     usage: Usage,
     votes: bool,
+    /// Whether a writer has completed its open.
+    has_writes: bool,
     copy: CopyState,
 }
 
@@ -107,6 +111,18 @@ fn settings(operation: Op, config: &Config) -> MemberSettings {
     }
 }
 
+impl Progress {
+    const fn is_holding(self) -> bool {
+        matches!(self, Self::Holding | Self::Opened)
+    }
+}
+
+impl Process {
+    fn is_retained(&self) -> bool {
+        self.has_writes && self.copy != CopyState::Empty
+    }
+}
+
 const fn is_handle(operation: Op) -> bool {
     matches!(
         operation,
@@ -117,7 +133,7 @@ const fn is_handle(operation: Op) -> bool {
 impl Node {
     fn has_handle(&self) -> bool {
         let mut operations = self.operations.iter();
-        operations.any(|(it, progress)| is_handle(*it) && *progress == Progress::Holding)
+        operations.any(|(it, progress)| is_handle(*it) && progress.is_holding())
     }
 
     fn is_hosted(&self, process: &Process) -> bool {
@@ -157,7 +173,8 @@ impl Node {
                 }
                 Output::ShutDown | Output::Restart => {
                     let process = self.process.expect("a member exists");
-                    let is_used = self.has_handle() || self.is_hosted(&process);
+                    let is_used =
+                        self.has_handle() || self.is_hosted(&process) || process.is_retained();
                     let is_lost = output == Output::Restart
                         && (config.storage == Storage::InMemory || self.is_collection(&process));
                     assert!(
@@ -191,6 +208,7 @@ impl Node {
                     ending: None,
                     usage,
                     votes: preference.is_some(),
+                    has_writes: false,
                     copy: CopyState::Empty,
                 });
             }
@@ -300,12 +318,27 @@ impl Node {
                 self.input(Input::Stopping, config);
             }
             (Progress::New, _) => self.request(index, Joiner::Application, config),
-            (Progress::Waiting | Progress::Holding | Progress::Stale, _) => {
+            (Progress::Waiting | Progress::Holding | Progress::Opened | Progress::Stale, _) => {
                 self.process
                     .take_if(|it| it.starter == index && !it.is_started);
                 self.input(Input::Released(id), config);
             }
         }
+        true
+    }
+
+    /// Completes the open of a collection. Returns `false` if `index` has no such open.
+    fn complete_open(&mut self, index: usize, config: &Config) -> bool {
+        let (operation @ (Op::Writer | Op::Reader), Progress::Holding) = self.operations[index]
+        else {
+            return false;
+        };
+        let Some(process) = self.process.as_mut().filter(|it| it.is_started) else {
+            return false;
+        };
+        process.has_writes |= operation == Op::Writer;
+        self.operations[index].1 = Progress::Opened;
+        self.input(Input::Retain(ClaimId(index as u64)), config);
         true
     }
 
@@ -327,7 +360,7 @@ impl Node {
             }) => {
                 self.process = None;
                 for (_, progress) in &mut self.operations {
-                    if *progress == Progress::Holding {
+                    if progress.is_holding() {
                         *progress = Progress::Stale;
                     }
                 }
@@ -365,10 +398,13 @@ impl Node {
         let is_passive = self.operations[process.starter].0 == Op::Store;
         assert_eq!(self.supervisor.is_passive(&GROUP), is_passive);
         let is_used = self.has_handle() || self.is_hosted(&process);
-        assert!(!self.is_shut_down && (is_used || config.storage == Storage::Durable));
+        let may_stay = is_used || process.is_retained() || config.storage == Storage::Durable;
+        assert!(!self.is_shut_down && may_stay);
         assert_eq!(process.usage.is_standby, !is_used);
         assert_eq!(self.supervisor.is_open(&GROUP), self.has_handle());
-        let has_writer = self.operations.contains(&(Op::Writer, Progress::Holding));
+        let mut operations = self.operations.iter();
+        let has_writer =
+            operations.any(|(it, progress)| *it == Op::Writer && progress.is_holding());
         assert!(!has_writer || (process.votes && process.usage.may_create));
         assert!(self.has_handle() || !process.usage.may_create);
         assert!(!self.is_hosted(&process) || process.votes);
@@ -397,6 +433,13 @@ fn explore(operations: &[Op], config: &Config) -> usize {
                 next.advance(config)
             };
             if has_changed {
+                stack.push(next);
+            }
+        }
+        for index in 0..operations.len() {
+            let mut next = node.clone();
+            // A durable member stays in any case.
+            if config.storage == Storage::InMemory && next.complete_open(index, config) {
                 stack.push(next);
             }
         }
@@ -443,6 +486,7 @@ fn deliberate_bugs_are_detected() {
     let bugs: &[MutantTest<Option<Mutant>>] = &[
         (Mutant::UsedMemberRestarted, test, "a member was stopped"),
         (Mutant::AvailableCopyErased, test, "an available copy"),
+        (Mutant::DroppedWriterLeaves, test, "a member was stopped"),
         (Mutant::ConflictIgnored, test, "different types share"),
         (Mutant::DeclarationIgnored, test, "has another type"),
         (Mutant::StartedWhileStopping, test, "two members"),

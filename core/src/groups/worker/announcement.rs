@@ -26,7 +26,10 @@ impl Announcement {
         groups_max: usize,
     ) -> Result<Self, Error> {
         if discovery.me().groups().len() >= groups_max {
-            let message = format!("this node has joined the maximum of {groups_max} groups");
+            let message = format!(
+                "this node has joined the maximum of {groups_max} groups; dropping a writer does \
+                 not leave its collection or log, so call leave() or delete() on unused ones"
+            );
             return Err(Error::new(ErrorKind::LimitExceeded, message));
         }
         let info = GroupInfo {

@@ -645,6 +645,15 @@ impl GroupWorker {
             Output::Job(id, job) => self.start_job(id, job),
             Output::Events(status, batches) => self.parts.outputs.publish(*status, batches),
             Output::Ended(call, outcome) => {
+                // The caller may drop its handle before this turn ends, and the supervisor would
+                // stop a member that reports no generation.
+                if self.published.generation.is_none() {
+                    let generation = self.parts.machine.status().generation;
+                    let status = &self.parts.status;
+                    status.send_if_modified(|it| {
+                        std::mem::replace(&mut it.generation, generation) != generation
+                    });
+                }
                 let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
                     let took = self.now().since(sent);

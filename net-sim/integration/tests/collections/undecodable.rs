@@ -104,7 +104,7 @@ fn handle_is_offline_until_the_value_expires() {
 #[test]
 fn opening_fails_but_a_first_write_can_replace_the_value() {
     async fn old(network: Network) -> AppResult {
-        drop(open_until_offline(&network).await);
+        open_until_offline(&network).await.leave().await?;
         let opened = Map::<u32, Old>::builder(&network, "orders")
             .online_writer()
             .await;

@@ -98,9 +98,7 @@ fn a_collection_opens_after_a_dropped_open_or_handle() {
             at_every_poll(async |point| {
                 point.run(open(network, storage)).await.transpose()?;
                 let prices = promptly(open(network, storage)).await??;
-                if members > 0 || storage == Storage::Durable {
-                    assert_eq!(prices.len(), writes as usize, "a write was lost");
-                }
+                assert_eq!(prices.len(), writes as usize, "a write was lost");
                 promptly(prices.insert(writes, 0)).await??;
                 writes += 1;
                 Ok(())

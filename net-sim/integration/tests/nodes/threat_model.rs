@@ -391,6 +391,9 @@ fn run(party: Party, operations: &[&'static str]) -> (Vec<bool>, BTreeMap<String
                     .results
                     .push(matches!(result, Some(Ok(()))));
                 // The node leaves the collection before the next operation opens it again.
+                for group in network.groups().joined() {
+                    network.groups().leave(group).await?;
+                }
                 sleep(Duration::from_secs(10)).await;
             }
             Ok(())

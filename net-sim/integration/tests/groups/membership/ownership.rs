@@ -204,7 +204,9 @@ fn a_validator_may_own_the_last_handle_of_another_map() {
                 .require_ticket(TicketPredicate::new(AnyTicket.class(), accepts));
             maps.push(shop.open("shop-0", ACME, config).await);
         }
+        let group = maps[0].group_id();
         drop(maps);
+        shop.node("shop-0").groups().leave(group).await.unwrap();
         shop.sleep(5).await;
         assert!(shop.group("shop-0", ACME).is_none());
     });
