@@ -32,6 +32,7 @@ pub(crate) const LOG_KIND: &str = "log 1";
 #[derive(Clone, Debug)]
 pub struct CollectionConfig {
     consensus: Option<Config>,
+    min_voters: Option<u32>,
     pub(super) storage: Storage,
     pub(super) command_timeout: Duration,
     votes: bool,
@@ -49,6 +50,7 @@ impl Default for CollectionConfig {
     fn default() -> Self {
         Self {
             consensus: None,
+            min_voters: None,
             storage: Storage::InMemory,
             command_timeout: COMMAND_TIMEOUT,
             votes: true,
@@ -66,21 +68,40 @@ impl Default for CollectionConfig {
 
 impl CollectionConfig {
     /// Sets the consensus settings of this collection, such as its number of voters. They replace
-    /// the [node's settings](crate::network::Config::consensus), which are the default.
+    /// all of the [node's settings](crate::network::Config::consensus), which are the default.
     ///
     /// # Examples
     /// ```
     /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::{ConsensusConfig, Storage};
+    /// use smalti::groups::ConsensusConfig;
     ///
-    /// // A canary that is the only node to open the collection cannot write to it.
-    /// let config = CollectionConfig::default()
-    ///     .with_storage(Storage::Durable)
-    ///     .with_consensus_config(ConsensusConfig::default().with_min_voters(3));
+    /// let consensus = ConsensusConfig::default().with_max_voters(3);
+    /// let config = CollectionConfig::default().with_consensus_config(consensus);
     /// ```
     #[must_use]
     pub fn with_consensus_config(mut self, config: Config) -> Self {
         self.consensus = Some(config);
+        self
+    }
+
+    /// Sets the [number of voters](crate::groups::ConsensusConfig::min_voters) that a durable
+    /// collection requires to accept writes.
+    ///
+    /// All other consensus settings remain those of the node, or those of
+    /// [`with_consensus_config`](Self::with_consensus_config). Opening fails unless the value is 1,
+    /// 3 or 5, and a value above 1 requires durable storage.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    /// use smalti::groups::Storage;
+    ///
+    /// // A canary that is the only node to open the collection cannot write to it.
+    /// let config = CollectionConfig::default().with_storage(Storage::Durable).with_min_voters(3);
+    /// ```
+    #[must_use]
+    pub const fn with_min_voters(mut self, min_voters: u32) -> Self {
+        self.min_voters = Some(min_voters);
         self
     }
 
@@ -309,7 +330,9 @@ impl CollectionConfig {
 
     /// Returns the consensus settings on a node whose default settings are `default`.
     pub(crate) fn consensus(&self, default: &Config) -> Config {
-        self.consensus.as_ref().unwrap_or(default).clone()
+        let mut config = self.consensus.as_ref().unwrap_or(default).clone();
+        config.min_voters = self.min_voters.unwrap_or(config.min_voters);
+        config
     }
 
     /// Derives the group key of the collection with this kind and id.
@@ -452,9 +475,17 @@ mod tests {
         };
         let recovering = Config::default().with_recover_after(COMMAND_TIMEOUT);
         assert_rejected(durable.with_consensus_config(recovering), "recover_after");
-        let three = Config::default().with_min_voters(3);
-        let in_memory = CollectionConfig::default().with_consensus_config(three);
-        assert_rejected(in_memory, "min_voters");
+        assert_rejected(CollectionConfig::default().with_min_voters(3), "min_voters");
+    }
+
+    #[test]
+    fn min_voters_changes_no_other_setting() {
+        let node = Config::default().with_election_timeout(Duration::from_secs(9));
+        let config = CollectionConfig::default().with_min_voters(3);
+        assert_eq!(config.consensus(&node), node.clone().with_min_voters(3));
+        let own = Config::default().with_max_voters(3);
+        let config = config.with_consensus_config(own.clone());
+        assert_eq!(config.consensus(&node), own.with_min_voters(3));
     }
 
     #[test]

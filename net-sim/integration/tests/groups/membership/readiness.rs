@@ -80,7 +80,7 @@ fn a_single_copy_is_logged_once() {
 #[test]
 fn too_few_voters_refuse_writes_but_stay_ready() {
     run(SHOP, async |shop| {
-        let config = durable().with_consensus_config(ConsensusConfig::default().with_min_voters(3));
+        let config = durable().with_min_voters(3);
         let map = shop.open("shop-0", "segments", config.clone()).await;
         let error = smalti_core::Error::from(map.insert(1, 1).await.unwrap_err());
         assert_eq!(
