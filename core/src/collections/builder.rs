@@ -122,7 +122,7 @@ impl<'a, C: Replicated> CollectionBuilder<'a, C> {
     /// [online](crate::groups::GroupConditions::online).
     ///
     /// # Errors
-    /// Fails if this node has the collection open with other types or settings, if the
+    /// Fails if this node uses the collection with other types or settings, if the
     /// configuration is invalid or has a write verifier without the write secret, or if the stored
     /// data cannot be loaded.
     ///
@@ -205,7 +205,7 @@ impl<C: Collection> CollectionBuilder<'_, C> {
     /// [online](crate::groups::GroupConditions::online).
     ///
     /// # Errors
-    /// Fails if this node has the collection open with other types or settings, if the
+    /// Fails if this node uses the collection with other types or settings, if the
     /// configuration is invalid, or if the stored data cannot be loaded.
     ///
     /// # Cancel safety

@@ -245,12 +245,8 @@ mod tests {
     use std::pin::pin;
     use std::sync::Arc;
 
-    use smalti_base::id::StoreId;
-    use smalti_consensus::InternalSettings;
-
     use super::*;
-    use crate::collections::CollectionConfig;
-    use crate::groups::{ConsensusConfig, Storage};
+    use crate::groups::Backup;
     use crate::network::isolated_runtime::{IsolatedRuntime, poll};
 
     #[test]
@@ -260,7 +256,7 @@ mod tests {
         let opened = Once::<u64>::builder(&network, "once").online_writer();
         let once = runtime.run(opened).unwrap();
         let admin = network.admin();
-        let mut file = std::vec::Vec::new();
+        let mut file = Vec::new();
         runtime
             .run(admin.backup(once.group_id(), &mut file))
             .unwrap();

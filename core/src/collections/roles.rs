@@ -34,7 +34,7 @@ macro_rules! roles {
             /// [online](crate::groups::GroupConditions::online).
             ///
             /// # Errors
-            /// Fails if this node has the collection open with other types or settings, or has shut
+            /// Fails if this node uses the collection with other types or settings, or has shut
             /// down.
             ///
             /// # Cancel safety
@@ -66,7 +66,7 @@ macro_rules! roles {
             /// [online](crate::groups::GroupConditions::online). A reader never votes.
             ///
             /// # Errors
-            /// Fails if this node has the collection open with other types or settings, or has shut
+            /// Fails if this node uses the collection with other types or settings, or has shut
             /// down.
             ///
             /// # Cancel safety

@@ -113,6 +113,9 @@ async fn durable_map_survives_a_restart_and_rejects_other_types() {
         message.contains("at 0: failed to decode `u64`"),
         "{message}"
     );
+    bounded(network.shutdown()).await;
+
+    let network = start().await.unwrap();
     let opened = Map::<u32, String>::builder(&network, "durable")
         .with_config(durable())
         .online_writer();

@@ -111,6 +111,9 @@ impl JoinOptions {
                 self.start(group, access, settings, replica).await?
             }
             (Decision::Share, member) => member.expect("a running member is registered"),
+            (Decision::Absent | Decision::Erase, _) => {
+                unreachable!("only a request to leave or to forget has this answer")
+            }
             (Decision::Refuse(refusal), _) => {
                 return Err(refusal.into_error(format_args!("failed to open '{name}'")));
             }

@@ -129,7 +129,7 @@ fn stored_order_with_a_validated_id_retains_its_meaning() {
     // A process uses a collection with one type, so the second boot has the new one.
     let finished = Rc::new(Cell::new(0));
     let of_script = finished.clone();
-    let run = move |network| {
+    let run = move |network: Network| {
         let finished = finished.clone();
         async move {
             let config = CollectionConfig::default().with_storage(Storage::Durable);

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use smalti_core::ErrorKind;
-use smalti_core::groups::{ConsensusConfig, Unavailable};
+use smalti_core::groups::Unavailable;
 
 use super::{HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run, seconds};
 
