@@ -129,6 +129,12 @@ impl Script {
             ends.map(|period| period.until.time).max()
         };
         self.sleep_until(quiet.unwrap_or_default()).await;
+        // Only a restart of the process corrects the type and the settings of a member.
+        let misconfigured = self.journal().misconfigured_nodes();
+        for node in misconfigured {
+            self.begin_outage(node, NodeAction::Shutdown, None);
+            self.repair_all().await;
+        }
     }
 
     /// Opens a writer on each member, and waits until all are online in the same generation.
@@ -210,7 +216,7 @@ impl Script {
         self.journal().coverage.reach(MINORITY_FAILED);
     }
 
-    /// Deletes the group or drops all of its handles, and checks that nothing remains.
+    /// Deletes the group or ends all of its members, and checks that nothing remains.
     async fn clean_up(&self, members: &[usize], seed: u64) {
         let is_hosted = self
             .journal()
@@ -233,6 +239,10 @@ impl Script {
                 Ok(())
             })
             .await;
+        } else if self.run.setup.subject == Subject::Map {
+            // Only the members of leases end with their handles.
+            self.on_each(members, "leave the group", AppProcess::leave_all)
+                .await;
         }
         self.on_each(members, "end the tasks of the group", async |process| {
             process.handles.take();

@@ -7,7 +7,6 @@
 use super::actions::NodeAction;
 use super::context::FAILOVER;
 use super::journal::{CallRecord, CallResult, HandleRecord, HandleRole, Journal, Method, Stamp};
-use super::world::Protection;
 use crate::Excuse;
 
 pub(super) struct OpenDefect {
@@ -47,27 +46,11 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "`Groups::leave` can report the shutdown of a running node",
-            5_000,
-        ),
-        world: "leave-reports-shutdown",
-        explains: false_shutdown,
-    },
-    OpenDefect {
-        excuse: excuse(
             "`leave` can report the last durable copy although another writer is online",
             5_000,
         ),
         world: "leave-during-handover",
         explains: false_last_copy,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A cancelled open can stop a durable member that requires tickets",
-            5_000,
-        ),
-        world: "cancelled-open-stops-member",
-        explains: cancelled_restart,
     },
     OpenDefect {
         excuse: excuse(
@@ -142,11 +125,6 @@ fn stale_host(journal: &Journal, violation: &str) -> bool {
     is_hosted(journal) && has_crashed && violation.ends_with("end the tasks of the group")
 }
 
-fn false_shutdown(_: &Journal, violation: &str) -> bool {
-    violation.starts_with("Leave fails with Stopped")
-        && violation.contains("the node has shut down")
-}
-
 fn false_last_copy(journal: &Journal, violation: &str) -> bool {
     const REFUSAL: &str = "last durable copy";
     // The group has no usable leader while such a call waits.
@@ -157,30 +135,6 @@ fn false_last_copy(journal: &Journal, violation: &str) -> bool {
         _ => false,
     };
     violation.contains(REFUSAL) || (journal.calls.iter().any(has_stalled) && is_outage(violation))
-}
-
-/// Checks for an open that was cancelled while it replaced a member that cannot be passive.
-fn cancelled_restart(journal: &Journal, violation: &str) -> bool {
-    let replaces = |new: &HandleRecord| {
-        members(journal).any(|old| {
-            old.process == new.process
-                && old.declaration != new.declaration
-                && old.period.until < new.period.until
-        })
-    };
-    let is_cancelled = |call: &&CallRecord| {
-        matches!(call.method, Method::Open | Method::OpenOnline)
-            && call.result == CallResult::Unfinished
-    };
-    let mut cancelled = journal
-        .calls
-        .iter()
-        .filter(is_cancelled)
-        .filter_map(|call| call.handle);
-    journal.setup.is_durable
-        && journal.setup.protection == Protection::Tickets
-        && cancelled.any(|handle| replaces(journal.handle(handle)))
-        && is_outage(violation)
 }
 
 /// Checks for a rollback without a fourth writer, after which another voter has failed or left.
@@ -212,9 +166,7 @@ fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
         let nearby = from
             .minus(journal.propagation())
             .until(from.plus(journal.propagation()));
-        let ends_nearby = |old: &HandleRecord| {
-            old.opened < from && nearby.contains(journal.end_of(old).until(journal.end_of(old)))
-        };
+        let ends_nearby = |old: &HandleRecord| old.opened < from && journal.may_end_in(old, nearby);
         let opening = from.until(new.online.min(new.period.until));
         opening.length() > FAILOVER / 2
             && !journal.has_writer(nearby)

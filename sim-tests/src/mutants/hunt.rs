@@ -124,6 +124,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReplayedEventsNotCompared
         | Mutant::TornStateReported
         | Mutant::UsedMemberRestarted
+        | Mutant::AvailableCopyErased
+        | Mutant::UncheckedTicketAccepted
+        | Mutant::DroppedWriterLeaves
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping

@@ -67,6 +67,8 @@ pub(in crate::groups) enum Event {
     Descriptor(Bytes),
     /// Stops the member gracefully.
     ShutDown,
+    /// Stops the member like a crash, because its copy will be erased.
+    Discard,
 }
 
 /// An event of the stream of a client whose gateway is this member.

@@ -162,6 +162,8 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    /// Whether the member has received [`Event::Discard`].
+    is_discarded: bool,
     /// Whether another member requires tickets, although this one does not.
     lacks_validators: bool,
     /// Whether the last damage that was counted is not known to be repaired.
@@ -203,6 +205,7 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
+            is_discarded: false,
             lacks_validators: false,
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
@@ -401,6 +404,10 @@ impl GroupWorker {
                 return;
             }
             Event::ShutDown => Input::ShutDownBy(now + self.parts.departure_window),
+            Event::Discard => {
+                self.is_discarded = true;
+                Input::Restart
+            }
             Event::TransferLeadership(target, reply) => {
                 if !self.transfers.request(target, reply) {
                     return;
@@ -635,6 +642,15 @@ impl GroupWorker {
             Output::Job(id, job) => self.start_job(id, job),
             Output::Events(status, batches) => self.parts.outputs.publish(*status, batches),
             Output::Ended(call, outcome) => {
+                // The caller may drop its handle before this turn ends, and the supervisor would
+                // stop a member that reports no generation.
+                if self.published.generation.is_none() {
+                    let generation = self.parts.machine.status().generation;
+                    let status = &self.parts.status;
+                    status.send_if_modified(|it| {
+                        std::mem::replace(&mut it.generation, generation) != generation
+                    });
+                }
                 let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
                     let took = self.now().since(sent);

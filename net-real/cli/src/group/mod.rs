@@ -6,6 +6,7 @@
 mod archive;
 mod backup;
 mod credentials;
+mod forget;
 mod log;
 mod plan;
 mod progress;
@@ -76,6 +77,16 @@ pub(crate) async fn run(arguments: OperatorArguments, action: Action) -> Result<
         } else {
             group
         };
+        if let Action::Forget(node) = &action {
+            let options = forget::ForgetOptions {
+                credentials: &credentials,
+                group: &group,
+                node,
+                dry_run,
+                yes,
+            };
+            return forget::forget(observer, options).await;
+        }
         let target = Target::find(observer, &group, &credentials).await?;
         if target.has_unchecked_tickets {
             eprintln!("warning: {UNCHECKED_TICKETS}");

@@ -108,6 +108,15 @@ impl Selector {
         id == self.id && (!self.checks_name || self.name.as_ref() == Some(name))
     }
 
+    /// Returns the name from which the group's key is derived, even if no peer runs the group.
+    pub(super) fn key_name(&self, claims: &[Claim]) -> Result<Name, String> {
+        match self.members(claims) {
+            Ok(members) => Ok(members[0].name.clone()),
+            Err(error) if self.checks_name => Err(error),
+            Err(_) => Ok(self.name.clone().unwrap_or_else(|| self.id.short().into())),
+        }
+    }
+
     /// Returns the claims to be a member of this group. Fails if there is none.
     pub(crate) fn members(&self, claims: &[Claim]) -> Result<Vec<Claim>, String> {
         if claims.iter().any(|it| self.matches(it.group, &it.name)) {
