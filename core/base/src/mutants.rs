@@ -135,7 +135,7 @@ mutants! {
     DeclarationIgnored: "a hosted group is opened only with the declared type and settings",
     StartedWhileStopping: "a member starts only after the node's previous one has ended",
     CancelledStartRetained: "a cancelled start does not block later requests",
-    PassiveIgnoresTickets: "a passive member stops if a peer requires tickets",
+    TicketRequirementChanged: "a stored group is opened only with its requirement of tickets",
     LastCopyDeleted: "a durable member deletes its data only after a leader has cleared it",
     LeaversNotReplaced: "a leaving voter is replaced first if a learner has caught up",
     PreferenceNotAnnounced: "a member announces each change of its leadership preference",

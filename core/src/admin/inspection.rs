@@ -211,6 +211,8 @@ pub struct GroupReport {
     pub retention: crate::groups::Retention,
     /// The statistics, if the group is a log.
     pub log: Option<crate::logs::LogStats>,
+    /// Whether the group requires [tickets](crate::tickets).
+    pub requires_tickets: bool,
 }
 
 /// A group that exists in the network, returned by
@@ -236,6 +238,7 @@ fn decode_missing<'de, D: serde::Deserializer<'de>>(
 impl GroupReport {
     fn new(metrics: GroupMetrics, groups: &Groups) -> Self {
         let status = metrics.status;
+        let keyring = groups.keyring(metrics.group);
         Self {
             group: metrics.group,
             name: truncate_name(&metrics.name),
@@ -258,6 +261,7 @@ impl GroupReport {
             log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| log.stats()),
             collection: CollectionKind::find(groups, metrics.group),
             unavailable: metrics.unavailable,
+            requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),
         }
     }
 }

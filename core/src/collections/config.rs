@@ -15,12 +15,13 @@ pub(crate) const LOG_KIND: &str = "log 1";
 
 /// The configuration of a collection on one node.
 ///
-/// Most settings may differ between nodes, and can be changed with a rolling restart. Two must
+/// Most settings may differ between nodes, and can be changed with a rolling restart. Three must
 /// match:
 ///
 /// - The secrets. Nodes with different secrets open different collections. A client may set the
 ///   write verifier instead of the write secret.
 /// - The storage. A node with a different storage setting is rejected, and reports the mismatch.
+/// - Whether tickets are required. A node that disagrees is rejected too.
 ///
 /// # Examples
 /// ```

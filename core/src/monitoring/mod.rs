@@ -128,7 +128,8 @@ pub struct MetricsSnapshot {
     pub groups: Vec<GroupMetrics>,
     /// The functions that have had a handler or caller on this node in the last five minutes.
     pub functions: Vec<FunctionMetrics>,
-    /// Whether the node is starting, and has yet to join groups that it stores or hosts.
+    /// Whether the node is starting, and has yet to join groups that it stores or hosts. This is
+    /// also set while the settings of a host are incompatible with a stored group.
     pub is_joining_groups: bool,
 }
 
@@ -219,7 +220,8 @@ impl MetricsSnapshot {
         let blocking = self.groups.iter().filter(|it| it.blocks_readiness);
         let mut lines: Vec<String> = blocking.filter_map(line).collect();
         if self.is_joining_groups {
-            lines.push("joining the groups that this node stores or hosts; wait".to_owned());
+            let line = "joining the groups that this node stores or hosts; wait, or see the log";
+            lines.push(line.to_owned());
         }
         (!lines.is_empty()).then(|| lines.join("\n"))
     }

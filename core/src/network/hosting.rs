@@ -50,11 +50,15 @@ impl Network {
     /// so opening it again is cheap. Opening a collection of this kind with these secrets under
     /// `prefix` fails if its type or its settings differ from the declared ones.
     ///
+    /// Whether a collection requires tickets is fixed at its creation. If `config` disagrees with a
+    /// collection that the node stores, the node logs that error and is not ready.
+    ///
     /// # Errors
     /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
     /// although the node has no data directory. Fails with
     /// [`AlreadyExists`](ErrorKind::AlreadyExists) if `prefix` overlaps another declaration for the
     /// same kind and secrets, or if a group under it is open with another type or other settings.
+    /// The error is [`Incompatible`](ErrorKind::Incompatible) if only one of them requires tickets.
     ///
     /// # Examples
     /// ```no_run
@@ -90,6 +94,7 @@ impl Network {
     /// although the node has no data directory. Fails with
     /// [`AlreadyExists`](ErrorKind::AlreadyExists) if `prefix` overlaps another declaration for the
     /// same kind and secrets, or if a group under it is open with another type or other settings.
+    /// The error is [`Incompatible`](ErrorKind::Incompatible) if only one of them requires tickets.
     ///
     /// # Examples
     /// ```no_run
@@ -170,6 +175,7 @@ impl Network {
             hosted: BTreeMap::new(),
             refutations: BTreeMap::new(),
             asked: BTreeSet::new(),
+            misfit: None,
         };
         let replica = match contents {
             HostedType::Collection(collection) => collection.hosted_replica(&host.config),
@@ -218,6 +224,8 @@ struct GroupHost {
     refutations: BTreeMap<GroupId, BTreeSet<PeerId>>,
     /// The peers with a pending request.
     asked: BTreeSet<PeerId>,
+    /// Keeps the node unready while a stored group is incompatible with the declaration.
+    misfit: Option<Arc<()>>,
 }
 
 impl GroupHost {
@@ -357,8 +365,9 @@ impl GroupHost {
 
     /// Joins the hosted groups of which this node is not an active member. Returns `false` if a
     /// join has failed.
-    async fn join_all(&self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
+    async fn join_all(&mut self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
         let mut has_succeeded = true;
+        let mut has_misfit = false;
         // After a restart of all nodes, no member announces a group that cannot run passively.
         // Unless its hosts resume it, new nodes never receive it, and it is lost with the old
         // disks.
@@ -377,9 +386,12 @@ impl GroupHost {
                     let group = name;
                     warn_limited!(tasks, %group, %error, "failed to host a group; retrying");
                     has_succeeded = false;
+                    has_misfit |= error.kind() == ErrorKind::Incompatible;
                 }
             }
         }
+        // A rollout must not continue to the next node, which would stop serving the group too.
+        self.misfit = has_misfit.then(|| self.groups.block_readiness());
         has_succeeded
     }
 

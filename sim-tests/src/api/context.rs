@@ -32,10 +32,14 @@ impl Journal {
 
     /// Returns whether a call was made without the credentials that the group requires.
     pub(super) fn is_unauthorized(&self, call: &CallRecord) -> bool {
-        // A ticket takes effect immediately, whereas keys require a restart.
+        // A ticket takes effect immediately for a client. Keys require a restart, and so does a
+        // member, which must also require tickets.
+        let is_client = call
+            .handle
+            .is_none_or(|it| self.handle(it).role == HandleRole::Client);
         let admitted = self
             .admitted
-            .filter(|_| self.setup.guest == Some(Credential::Ticket));
+            .filter(|_| is_client && self.setup.guest == Some(Credential::Ticket));
         let is_pending =
             |at| call.result == CallResult::Unfinished || at <= self.effective_period(call).until;
         self.process(call.process).is_guest && !admitted.is_some_and(is_pending)

@@ -40,6 +40,8 @@ impl AppProcess {
             }
             // The guest's groups would become legitimate, and would then use up its own limit too.
             GuestCall::ReceiveCredentials if self.journal().has_guest_groups => Ok(()),
+            // The guest's own generation requires no tickets, so it could not open the real one.
+            GuestCall::ReceiveCredentials if self.may_have_created_without_ticket() => Ok(()),
             GuestCall::ReceiveCredentials => {
                 let mut journal = self.journal();
                 journal.admitted = Some(journal.stamp());
@@ -47,6 +49,13 @@ impl AppProcess {
                 self.add_ticket()
             }
         }
+    }
+
+    fn may_have_created_without_ticket(&self) -> bool {
+        let creation = Method::Admin(Some(AdminCommand::Create));
+        let journal = self.journal();
+        let mut calls = journal.calls.iter();
+        self.lacks(Credential::Ticket) && calls.any(|it| it.method == creation && !it.is_refused())
     }
 
     async fn operate(&self, argument: Argument) -> Result<(), Error> {

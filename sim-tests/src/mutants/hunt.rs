@@ -128,7 +128,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping
         | Mutant::CancelledStartRetained
-        | Mutant::PassiveIgnoresTickets
+        | Mutant::TicketRequirementChanged
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored
         | Mutant::LossyCommandApplied

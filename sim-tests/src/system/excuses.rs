@@ -75,13 +75,6 @@ pub(super) const SICK_LEADER: Excuse = Excuse {
     limit_ppm: 50_000,
 };
 
-pub(super) const OUTDATED_PASSIVE_MEMBERS: Excuse = Excuse {
-    name: "passive members accepted a write without a ticket",
-    basis: "open defect: A passive member learns of new tickets only from a member that admits it",
-    out_of: None,
-    limit_ppm: 60_000,
-};
-
 pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     name: "the files of a deleted group were not audited",
     basis: "open defect: A deleted group that requires tickets can leave data on a node",
@@ -106,7 +99,6 @@ pub(super) const ALL: &[Excuse] = &[
     FEW_COPIES,
     NO_BOOTSTRAP_PEER,
     SICK_LEADER,
-    OUTDATED_PASSIVE_MEMBERS,
     UNAUDITED_FILES,
     STALE_DNS,
 ];

@@ -103,7 +103,7 @@ impl Scenario for System {
         &[
             contract::LOSSY_PATH_TOLERATED,
             lasting::MAJORITY_SERVED,
-            intrusion::SECRET_WRITTEN,
+            intrusion::CHANGE_REFUSED,
         ]
     }
 

@@ -197,9 +197,9 @@ impl Workload for DeploymentOperations {
     async fn faults(&self, control: &Control, until: Duration) -> AppResult {
         let servers = control.deployment(SERVERS);
         let streams = Streams::new(self.0.setup.seed);
-        let introduces_tickets = self.0.setup.features.contains(&Feature::Intrusion);
+        let changes_tickets = self.0.setup.features.contains(&Feature::Intrusion);
         let count = below(&mut streams.stream("operations"), OPERATIONS_MAX + 1);
-        for number in 0..count.max(introduces_tickets.into()) {
+        for number in 0..count.max(changes_tickets.into()) {
             // Each operation has its own random stream, so that shrinking can skip one operation
             // without changing the others.
             let rng = &mut streams.stream(&format!("operation {number}"));
@@ -207,7 +207,7 @@ impl Workload for DeploymentOperations {
                 .sleep(between(rng, Duration::ZERO, 12 * SECOND))
                 .await;
             let operation = match number {
-                0 if introduces_tickets => ServerOperation::RollingUpdates(1),
+                0 if changes_tickets => ServerOperation::RollingUpdates(1),
                 _ => ServerOperation::random(rng, &self.0.setup, servers.replicas()),
             };
             if control.elapsed() >= until || !operation_enabled(format_args!("{operation:?}")) {

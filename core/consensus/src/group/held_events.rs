@@ -56,7 +56,6 @@ impl HeldEvents {
             Event::Committed(_)
             | Event::Suspended(_)
             | Event::Differs(..)
-            | Event::TicketsRequired(_)
             | Event::Diverged(..) => return Some(event),
         };
         self.0.push_back((write, event));

@@ -391,14 +391,6 @@ impl GroupMachine {
             ours,
             &hello.options,
         );
-        // Safety: a passive member cannot validate tickets, so it would pass the peer's entries to
-        // any node that has the keys, and would count that node's votes.
-        if hello.options.requires_tickets
-            && node.ctx.is_passive
-            && !mutant!(node.ctx.config, PassiveIgnoresTickets)
-        {
-            return self.shut_down();
-        }
         if !is_compatible {
             return self.ignore_peer(now, id);
         }

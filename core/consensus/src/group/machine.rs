@@ -67,7 +67,11 @@ fn restore(
             recovered.damage = Some(error.to_string());
             Ok(())
         }
-        installed => installed.unwrap_or(Ok(())),
+        Some(Ok(())) => match capabilities.difference(&replica.rules()) {
+            Some(difference) => Err(RestoreError(difference.to_string()).into()),
+            None => Ok(()),
+        },
+        failed => failed.unwrap_or(Ok(())),
     }
 }
 
@@ -94,6 +98,7 @@ impl GroupMachine {
         let capabilities = Capabilities {
             machine: state.signature(),
             supported_release: options.supported_release,
+            requires_tickets: options.requires_tickets,
         };
         // The incarnation depends on whether the snapshot is intact, so the member sets the owner.
         let owner = SessionOwner::client(identity.peer, 0);

@@ -13,7 +13,10 @@ const FIRST_RELEASE: u16 = 1;
 
 /// Returns the rules of `release` with this node's settings.
 const fn own_rules(ctx: &Context, release: u16) -> Rules {
-    Rules::new(release, ctx.capabilities.machine, &ctx.config)
+    Rules {
+        requires_tickets: ctx.capabilities.requires_tickets,
+        ..Rules::new(release, ctx.capabilities.machine, &ctx.config)
+    }
 }
 
 /// Returns the rules of a new group, which has no other member yet.

@@ -30,8 +30,6 @@ pub(crate) struct Handshakes {
 struct Handshake {
     /// The shared option in which the peer differs from this node, if any.
     difference: Option<Difference>,
-    /// Whether the peer has announced that it requires tickets.
-    requires_tickets: bool,
     /// Whether the peer belongs to a generation, even one that is incompatible with this node.
     is_formed: bool,
     /// The seal under which the peer has left this node's generation, if any.
@@ -217,16 +215,11 @@ impl Handshakes {
         };
         let known = std::mem::replace(&mut handshake.difference, difference);
         handshake.is_formed = generation.is_some();
-        let was_required =
-            std::mem::replace(&mut handshake.requires_tickets, theirs.requires_tickets);
-        if theirs.requires_tickets && !was_required && !ours.requires_tickets {
-            ctx.event(Event::TicketsRequired(id));
-        }
         if let Some(difference) = difference.filter(|it| Some(*it) != known) {
             ctx.event(Event::Differs(id, difference));
         }
-        // Safety: in-memory acknowledgements would otherwise count as durable, or one log would
-        // produce two states.
+        // Safety: in-memory acknowledgements would otherwise count as durable, one log would
+        // produce two states, or a member would pass entries to nodes without a ticket.
         difference.is_none() || mutant!(ctx.config, DifferencesIgnored)
     }
 

@@ -185,7 +185,7 @@ impl LocalNode {
             machine: self.ctx.capabilities.machine,
             knows: self.ctx.capabilities.supported_release,
             uses: rules.map_or(0, |rules| rules.release),
-            requires_tickets: self.options.requires_tickets,
+            requires_tickets: self.ctx.capabilities.requires_tickets,
         }
     }
 

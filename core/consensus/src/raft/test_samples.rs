@@ -77,6 +77,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
     let capabilities = Capabilities {
         machine: Rules::default().machine,
         supported_release: 1,
+        requires_tickets: false,
     };
     let rng = ChaCha8Rng::seed_from_u64(1);
     let mut ctx = Context::new(

@@ -169,10 +169,7 @@ impl DownloadedSnapshot {
         capabilities: Capabilities,
     ) -> Result<Self, InstallError> {
         let header = SnapshotHeader::of(&snapshot)?;
-        match header
-            .rules
-            .difference(capabilities.machine, capabilities.supported_release)
-        {
+        match capabilities.difference(&header.rules) {
             Some(difference) => Err(RestoreError(difference.to_string()).into()),
             None => Ok(Self {
                 snapshot: Arc::new(snapshot),

@@ -258,8 +258,8 @@ impl Interpreter {
     /// Starts members from their disks, and bonds them with all running members unless `apart` is
     /// set. A `probed` member performs the readiness check. A `named` member has a node name. For
     /// such a member, `as=N` selects the name of node `nN`, and `uptime=S` sets the uptime in
-    /// seconds. A `passive` member applies no entries, a `guarded` one announces that it requires
-    /// tickets, and `zone=N` sets the zone.
+    /// seconds. A `passive` member applies no entries, a `guarded` one requires tickets, and
+    /// `zone=N` sets the zone.
     fn start(&mut self, words: &[&str]) -> CommandResult {
         let kinds = ["apart", "observer", "probed", "named", "passive", "guarded"];
         let [apart, observes, is_probed, is_named, is_passive, is_guarded] =

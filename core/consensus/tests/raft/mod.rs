@@ -211,7 +211,6 @@ scripts! {
     passive {
         a_recovery_waits_for_an_active_member
         a_passive_log_is_bounded
-        a_passive_member_stops_if_a_peer_requires_tickets
         compaction_waits_for_the_events
         passive_voters_keep_the_quorum
     }
@@ -308,6 +307,7 @@ scripts! {
         a_misconfigured_first_node_does_not_block_the_others
         a_different_state_machine_does_not_load_the_state
         members_with_different_settings_apply_identically
+        the_requirement_of_tickets_is_fixed
         new_rules_apply_once_all_voters_support_them
     }
     storage {

@@ -473,11 +473,6 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "-   n1 cannot leave: LastCopy",
     ),
     (
-        Mutant::PassiveIgnoresTickets,
-        "passive/a_passive_member_stops_if_a_peer_requires_tickets",
-        "-   n1 stops",
-    ),
-    (
         Mutant::LeaversNotReplaced,
         "membership/leave_of_the_only_voter",
         "-   n2 votes",

@@ -474,9 +474,6 @@ impl Names {
             Event::Diverged(peer, index) => {
                 format!("diverges from {} at {index}", name(node_of(peer)))
             }
-            Event::TicketsRequired(peer) => {
-                format!("learns that {} requires tickets", name(node_of(peer)))
-            }
             Event::Differs(peer, difference) => {
                 format!("differs from {}: {difference}", name(node_of(peer)))
             }

@@ -62,8 +62,8 @@ impl Groups {
     /// Returns a builder that joins the group identified by `key`.
     ///
     /// The group id does not depend on the state machine, the storage or the ticket validators. All
-    /// members must use the same state machine and kind of storage, so use a separate key for each
-    /// state machine.
+    /// members must use the same state machine and kind of storage, and agree on whether they
+    /// require tickets. Use a separate key for each state machine.
     ///
     /// # Examples
     /// ```no_run
@@ -263,9 +263,11 @@ impl<M: StateMachine> GroupBuilder<M> {
     ///
     /// If this method is called several times, a member needs a valid ticket for each validator.
     /// Add this node's own ticket before it joins. Each member validates tickets independently,
-    /// using its own clock, so **all members must require the same tickets**. A member that
-    /// requires none admits nodes without a ticket. Validation keys and rules may change while the
-    /// group is running.
+    /// using its own clock, so **all members must require the same tickets**. The validators and
+    /// their keys may change while the group is running.
+    ///
+    /// Whether a group requires tickets is fixed at its creation. A node that disagrees never
+    /// becomes a member, and its [`join`](Self::join) fails if it stores the group.
     ///
     /// The other members treat a member whose ticket has expired as unreachable until it presents a
     /// new ticket. If that member is a voter, it counts as an unavailable voter.
@@ -378,7 +380,8 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the write verifier is set
     ///   without the write key.
     /// - [`Incompatible`](crate::ErrorKind::Incompatible) if the state machine cannot restore the
-    ///   stored state, or has another signature than the member that runs without a handle.
+    ///   stored state, or has another signature than the member that runs without a handle. Also
+    ///   if only one of this builder and the node's copy of the group requires tickets.
     /// - [`Io`](crate::ErrorKind::Io) if the stored data cannot be read.
     /// - [`Stopped`](crate::ErrorKind::Stopped) if the node is shutting down.
     ///

@@ -12,8 +12,9 @@ use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::{
-    Config, Damage, Identity, Input, InstallError, LeadershipPreference, LocalName, MemberOptions,
-    NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage, StorageError,
+    Config, Damage, Difference, Identity, Input, InstallError, LeadershipPreference, LocalName,
+    MemberOptions, NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage,
+    StorageError,
 };
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
@@ -559,19 +560,32 @@ impl JoinOptions {
             let mailbox = mailbox.clone();
             store.open(group, Box::new(move |result| mailbox.stored(result)))
         };
-        match retry_briefly(&self.groups.0.tasks, open).await {
-            Ok((store, recovered)) if is_durable => Ok((Some(store), recovered)),
-            // Refuse to run a stored group in memory. The node would forget its votes and the
-            // entries that it has acknowledged.
-            Ok((_, Some(stored)))
-                if stored.hard_state.generation.is_some() || stored.is_suspended() =>
-            {
-                let name = self.name_of(group);
-                Err(Refusal::Stored.into_error(format_args!("failed to open '{name}'")))
-            }
-            Ok(_) => Ok((None, None)),
-            Err(error) => Err(self.store_failed(group, error)),
+        let opened = retry_briefly(&self.groups.0.tasks, open).await;
+        let (store, recovered) = opened.map_err(|error| self.store_failed(group, error))?;
+        let has_data = |it: &Recovered| it.hard_state.generation.is_some() || it.is_suspended();
+        if recovered.as_ref().is_some_and(has_data)
+            && let Some(refusal) = self.conflict_with_store(group)
+        {
+            let name = self.name_of(group);
+            return Err(refusal.into_error(format_args!("failed to open '{name}'")));
         }
+        Ok(if is_durable {
+            (Some(store), recovered)
+        } else {
+            (None, None)
+        })
+    }
+
+    /// Returns why these options do not fit a group whose data is in the store.
+    fn conflict_with_store(&self, group: GroupId) -> Option<Refusal> {
+        // In memory, the node would forget its votes and the entries that it has acknowledged.
+        if self.storage == Storage::InMemory {
+            return Some(Refusal::Stored);
+        }
+        // Safety: the log also records the requirement, but a suspended member may have lost it.
+        let ours = !self.validators.is_empty();
+        let differs = self.groups.stored_ticket_requirement(group)? != ours;
+        differs.then_some(Refusal::Incompatible(Difference::Tickets { ours }))
     }
 }
 

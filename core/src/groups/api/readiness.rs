@@ -32,12 +32,14 @@ pub(super) struct Startup {
     has_ended: AtomicBool,
     /// Each clone is held by a task that is looking for groups to host.
     searches: Arc<()>,
+    /// Each clone is held by a host whose settings do not fit a group that the node stores.
+    misfits: Arc<()>,
 }
 
 /// The metrics of a node's groups.
 pub(crate) struct GroupsMetrics {
     pub(crate) groups: Vec<GroupMetrics>,
-    /// Whether the node is starting, and has yet to join groups that it stores or hosts.
+    /// See [`is_joining_groups`](crate::monitoring::MetricsSnapshot::is_joining_groups).
     pub(crate) is_joining: bool,
 }
 
@@ -47,6 +49,11 @@ impl Groups {
         self.0.startup.searches.clone()
     }
 
+    /// Returns a guard that keeps the node unready, even if its startup has ended.
+    pub(crate) fn block_readiness(&self) -> Arc<()> {
+        self.0.startup.misfits.clone()
+    }
+
     /// Returns the status and the metrics of each group, and ends the startup if the node is ready.
     ///
     /// The startup ends only when readiness is reported. It would otherwise end between two groups
@@ -54,8 +61,9 @@ impl Groups {
     pub(crate) fn report_metrics(&self) -> GroupsMetrics {
         let startup = &self.0.startup;
         let is_starting = !startup.has_ended.load(Ordering::Relaxed);
-        let is_joining = is_starting
+        let is_searching = is_starting
             && (Arc::strong_count(&startup.searches) > 1 || !self.groups_to_resume().is_empty());
+        let is_joining = is_searching || Arc::strong_count(&startup.misfits) > 1;
         let groups = self.metrics();
         if is_starting && !is_joining && !groups.iter().any(|it| it.blocks_readiness) {
             let uptime = self.0.tasks.runtime().now().since(self.0.started_at);

@@ -50,8 +50,7 @@ pub(crate) struct GroupDescriptor {
     max_voters: u32,
     min_voters: u32,
     /// Whether the group requires tickets. It then has no passive member, because only the
-    /// application can validate them, and a member must not serve peers without that check. A
-    /// passive member sets this flag when it learns that another member requires tickets.
+    /// application can validate them, and a member must not serve peers without that check.
     requires_tickets: bool,
     /// Whether the store holds only the record of a deletion.
     is_deleted: bool,
@@ -185,6 +184,13 @@ impl Groups {
                 "opening a different collection than the stored one with this name; check the secrets"
             );
         }
+    }
+
+    /// Returns whether the stored `group` requires tickets, if its descriptor is known.
+    pub(super) fn stored_ticket_requirement(&self, group: GroupId) -> Option<bool> {
+        let descriptors = self.0.stored.descriptors.lock().ignore_poison();
+        let descriptor: GroupDescriptor = wire::decode(descriptors.get(&group)?).ok()?;
+        (!descriptor.is_deleted).then_some(descriptor.requires_tickets)
     }
 
     /// Prevents the removal of the stored record of `group`, which is about to be opened.
@@ -332,16 +338,10 @@ impl Groups {
             }
             return Ok(());
         }
-        let updated = self.update_descriptor(group, |descriptor| match cleanup {
-            StoreCleanup::Forget | StoreCleanup::UndoJoin => {}
-            StoreCleanup::RecordDeletion => descriptor.is_deleted = true,
-            StoreCleanup::RecordTickets => descriptor.requires_tickets = true,
-        });
-        if let Some(encoded) = updated.filter(|_| cleanup != StoreCleanup::Forget) {
+        if cleanup == StoreCleanup::RecordDeletion
+            && let Some(encoded) = self.update_descriptor(group, |it| it.is_deleted = true)
+        {
             store.set_descriptor(encoded);
-        }
-        if cleanup == StoreCleanup::RecordTickets {
-            return retry_briefly(&self.0.tasks, || store.sync()).await;
         }
         let descriptors = &self.0.stored.descriptors;
         descriptors.lock().ignore_poison().remove(&group);

@@ -87,7 +87,6 @@ impl GroupEvent {
             consensus::Event::Committed(_)
             | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
-            | consensus::Event::TicketsRequired(_)
             | consensus::Event::TransferEnded(_) => return None,
         })
     }

@@ -192,8 +192,19 @@ impl Member {
         is_durable && self.has_data && self.phase == Phase::Running
     }
 
+    /// Returns a refusal if only one of this member and `wanted` requires tickets.
+    fn ticket_conflict(&self, wanted: &MemberSettings) -> Option<Refusal> {
+        let ours = !wanted.validators.is_empty();
+        let theirs = !self.settings.validators.is_empty();
+        (ours != theirs && !mutant!(wanted.config, TicketRequirementChanged))
+            .then_some(Refusal::Incompatible(Difference::Tickets { ours }))
+    }
+
     /// Returns why a user with the settings `wanted` cannot share this member.
     fn conflict(&self, wanted: &MemberSettings) -> Option<Refusal> {
+        if let Some(refusal) = self.ticket_conflict(wanted) {
+            return Some(refusal);
+        }
         if self.settings.contents.is_none() || wanted.contents.is_none() {
             return Some(Refusal::Occupied);
         }
@@ -421,6 +432,10 @@ impl MemberSupervisor {
         let is_stored = self.members.get(&group).is_some_and(Member::is_stored);
         if is_stored && wanted.config.storage == Storage::InMemory {
             return Some(Decision::Refuse(Refusal::Stored));
+        }
+        // Safety: the new member would reject the stored data, so the group would lose a voter.
+        if is_stored && let Some(refusal) = self.members[&group].ticket_conflict(wanted) {
+            return Some(Decision::Refuse(refusal));
         }
         let host = self.hosts.iter().find(|it| it.covers(wanted));
         // Safety: the other nodes join a hosted group with the declared type, and would stop at the

@@ -538,3 +538,36 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
         }
     }
 }
+
+#[test]
+fn another_requirement_of_tickets_restarts_no_member_with_data() {
+    for mutant in [None, Some(Mutant::TicketRequirementChanged)] {
+        let mut config = Config::default().with_mutant(mutant);
+        config.storage = Storage::Durable;
+        let mut guarded = settings(Op::Writer, &config);
+        let accepts = |_: &[u8], _: &Holder<'_>| true;
+        let validator = TicketPredicate::new(TicketClass::from("staff"), accepts);
+        guarded.validators.push(validator);
+        let request = |id, joiner, settings| {
+            Input::Request(MemberRequest {
+                id: ClaimId(id),
+                joiner,
+                settings: Arc::new(settings),
+                join_only: false,
+            })
+        };
+        let mut supervisor = MemberSupervisor::default();
+        let passive = request(0, Joiner::Store, settings(Op::Store, &config));
+        for input in [passive, Input::Started, Input::Status { has_data: true }] {
+            supervisor.handle(GROUP, input);
+        }
+        supervisor.poll_output();
+        supervisor.handle(GROUP, request(1, Joiner::Application, guarded));
+        let refusal = Refusal::Incompatible(Difference::Tickets { ours: true });
+        let expected = match mutant {
+            None => Output::Answer(ClaimId(1), Decision::Refuse(refusal)),
+            Some(_) => Output::Restart,
+        };
+        assert_eq!(supervisor.poll_output(), Some((GROUP, expected)));
+    }
+}

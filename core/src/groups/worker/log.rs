@@ -199,12 +199,6 @@ impl GroupLog {
                 let peer = peer.short();
                 warn_limited!(tasks, %group, %peer, %difference, "member has incompatible options");
             }
-            Event::TicketsRequired(peer) => warn_limited!(
-                tasks,
-                %group,
-                peer = %peer.short(),
-                "member requires tickets, but this node does not; open the group with require_ticket"
-            ),
             Event::Diverged(peer, index) => {
                 tracing::error!(
                     %group,

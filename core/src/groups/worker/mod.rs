@@ -119,8 +119,6 @@ pub(super) enum StoreCleanup {
     Forget,
     /// The group was deleted, so the store retains only the record of the deletion.
     RecordDeletion,
-    /// The member was passive, and has learned that the group requires tickets.
-    RecordTickets,
     /// The state machine has rejected the group's state before the member came online, so the
     /// settings of this join must not replace the stored ones.
     UndoJoin,
@@ -162,8 +160,6 @@ pub(super) struct GroupWorker {
     leavers: Vec<LeaveRequest>,
     stopped: Option<Stopped>,
     has_ended: bool,
-    /// Whether another member requires tickets, although this one does not.
-    lacks_validators: bool,
     /// Whether the last damage that was counted is not known to be repaired.
     is_damaged: bool,
     /// The number of undecodable values when the state was last available.
@@ -203,7 +199,6 @@ impl GroupWorker {
             leavers: Vec::new(),
             stopped: None,
             has_ended: false,
-            lacks_validators: false,
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
             demand: 0,
@@ -718,7 +713,6 @@ impl GroupWorker {
         if let consensus::Event::TransferEnded(result) = event {
             self.transfers.end(result);
         }
-        self.lacks_validators |= matches!(event, consensus::Event::TicketsRequired(_));
         if let consensus::Event::LeaveRefused(reason) = event {
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.

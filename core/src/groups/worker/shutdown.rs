@@ -80,8 +80,6 @@ impl GroupWorker {
             Some(StoreCleanup::RecordDeletion)
         } else if must_delete {
             Some(StoreCleanup::Forget)
-        } else if machine.status().flags.is_passive {
-            self.lacks_validators.then_some(StoreCleanup::RecordTickets)
         } else {
             is_refused.then_some(StoreCleanup::UndoJoin)
         };

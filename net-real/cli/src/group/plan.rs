@@ -438,6 +438,7 @@ mod tests {
             discarded: 0,
             replicas: 3,
             under_replicated: false,
+            requires_tickets: false,
             leases: None,
             members: vec![member(1), member(2)],
         };

@@ -24,6 +24,9 @@ impl Report {
         append(&mut text, LOG_COLUMNS, logs);
         let disks = self.peers.iter().filter_map(disk_row).collect();
         append(&mut text, DISK_COLUMNS, disks);
+        let guarded = self.groups.iter().filter(|it| it.requires_tickets);
+        let guarded = guarded.map(|it| [shortened(&it.name)]).collect();
+        append(&mut text, ["REQUIRES TICKETS"], guarded);
         self.append_leases(&mut text);
         // Writing to a string cannot fail.
         let _ = match self.problems.len() {
@@ -411,6 +414,7 @@ no problems
             discarded: 0,
             replicas: 3,
             under_replicated: false,
+            requires_tickets: false,
             leases: None,
             members: vec![
                 member(1, "follower", 2, false),

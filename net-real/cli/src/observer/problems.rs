@@ -237,6 +237,7 @@ mod tests {
             tolerates: 0,
             replicas: running.into(),
             under_replicated: running < 3,
+            requires_tickets: false,
             leases: None,
             members: (1..=running).map(member).collect(),
         };

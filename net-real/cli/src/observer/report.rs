@@ -155,6 +155,7 @@ pub(crate) struct Group {
     pub(crate) replicas: u32,
     /// Whether the group is durable, and has lost a replica or has only one although it has peers.
     pub(crate) under_replicated: bool,
+    pub(crate) requires_tickets: bool,
     /// The leases, if the group holds leases and the command has tried to read them.
     pub(crate) leases: Option<Leases>,
     pub(crate) members: Vec<Member>,
@@ -477,6 +478,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             retention: latest.retention,
             tolerates: healthy.saturating_sub(latest.voters.len() / 2 + 1),
             replicas: latest.replicas,
+            requires_tickets: latest.requires_tickets,
             // The node counts this observer as a peer, which could not store a replica.
             under_replicated: latest.is_under_replicated
                 && (answers.second.len() > 1 || latest.voters.len() > 1),

@@ -1,23 +1,23 @@
-//! Introduces tickets for a map in a rolling update, and lets a node without one try to use it.
+//! Tries to change whether a map requires tickets, and lets a node without one try to use it.
 //!
-//! All of the first processes open the map without validators. Their successors require tickets,
-//! but only some of them open the map, so the others start passive members from an outdated
-//! descriptor. The contract does not cover the map, because those members stop voting.
+//! Each process that starts during the faults first opens the map with the opposite requirement,
+//! and then returns to the original one. The contract does not cover the map, because a process
+//! does not vote in the meantime if the map requires tickets.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::collections::{CollectionConfig, Map, MapWriter};
 use smalti_core::groups::Generation;
 use smalti_core::tickets::{Holder, Ticket, TicketClass, TicketPredicate};
-use smalti_core::{Network, unique_id};
+use smalti_core::{ErrorKind, Network, unique_id};
+use smalti_sim::rng::{Streams, chance};
 use smalti_sim::{AppResult, Control, Replica, Workload, reached, sleep, timeout};
 
-use crate::system::excuses::OUTDATED_PASSIVE_MEMBERS;
-use crate::system::run::{Failure, POLL_INTERVAL, SystemRun, is_server, serve};
+use crate::system::run::{Failure, SystemRun, is_server, serve};
 use crate::system::{SECOND, SERVERS};
 
-/// The value of a key is whether it was written after tickets had been introduced.
+/// The value of a key is whether its writer required tickets.
 type Accounts = Map<u64, bool>;
 
 const ACCOUNTS: &str = "accounts";
@@ -27,91 +27,128 @@ const STAFF: TicketClass = unique_id!("staff");
 /// dropped after this number of writes.
 const WRITES_PER_HANDLE: u32 = 3;
 
-pub(in crate::system) const SECRET_WRITTEN: &str =
-    "a write succeeded after tickets had been introduced";
+pub(in crate::system) const CHANGE_REFUSED: &str =
+    "an open with another requirement of tickets was refused";
+const ROLLED_BACK: &str = "a write succeeded after a change of the tickets had been refused";
 const INTRUDER_TRIED: &str = "a node without a ticket tried to use a map";
-pub(in crate::system) const COVERAGE: &[&str] = &[SECRET_WRITTEN, INTRUDER_TRIED];
+pub(in crate::system) const COVERAGE: &[&str] = &[CHANGE_REFUSED, ROLLED_BACK, INTRUDER_TRIED];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TicketUse {
+    Required,
+    NotRequired,
+}
+
+impl TicketUse {
+    const fn opposite(self) -> Self {
+        match self {
+            Self::Required => Self::NotRequired,
+            Self::NotRequired => Self::Required,
+        }
+    }
+}
 
 pub(super) struct IntrusionWorkload {
     run: SystemRun,
-    /// Whether the processes that start from now on require tickets.
-    is_introduced: Cell<bool>,
+    /// The requirement with which the map is created.
+    original: TicketUse,
+    /// Whether the processes that start from now on first try the opposite requirement.
+    is_changed: Cell<bool>,
     /// Whether the processes have stopped using the map.
     has_ended: Cell<bool>,
-    /// The number of running processes that do not require tickets.
-    old_processes: Cell<usize>,
-    /// The generations that have acknowledged a write since the last of those processes has ended.
-    protected: RefCell<BTreeSet<Generation>>,
-}
-
-/// Counts a process that does not require tickets, until it is dropped.
-struct OldProcess<'a>(&'a Cell<usize>);
-
-impl Drop for OldProcess<'_> {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
-    }
+    /// The requirement of the handles whose writes each generation has acknowledged.
+    writers: RefCell<BTreeMap<Generation, TicketUse>>,
 }
 
 impl IntrusionWorkload {
     pub(super) fn new(run: SystemRun) -> Self {
         run.dynamic.add_uncovered(ACCOUNTS);
+        let original = if chance(&mut Streams::new(run.setup.seed).stream(ACCOUNTS), 500_000) {
+            TicketUse::Required
+        } else {
+            TicketUse::NotRequired
+        };
         Self {
             run,
-            is_introduced: Cell::new(false),
+            original,
+            is_changed: Cell::new(false),
             has_ended: Cell::new(false),
-            old_processes: Cell::new(0),
-            protected: RefCell::default(),
+            writers: RefCell::default(),
         }
     }
 
-    fn is_enforced(&self) -> bool {
-        self.is_introduced.get() && self.old_processes.get() == 0
+    /// Returns a configuration with all keys.
+    fn config(&self, tickets: TicketUse) -> CollectionConfig {
+        let setup = &self.run.setup;
+        let config = setup.access.without_tickets().writer(setup.open_config());
+        let accepts = |_: &[u8], _: &Holder<'_>| true;
+        match tickets {
+            TicketUse::Required => config.require_ticket(TicketPredicate::new(STAFF, accepts)),
+            TicketUse::NotRequired => config,
+        }
     }
 
-    /// Returns the configuration with all keys, but without validators.
-    fn config(&self) -> CollectionConfig {
-        let setup = &self.run.setup;
-        setup.access.without_tickets().writer(setup.open_config())
+    /// Writes and reads, and checks that the map mixes no requirements. Returns whether a write has
+    /// succeeded.
+    async fn use_map(&self, map: &MapWriter<u64, bool>, tickets: TicketUse) -> bool {
+        let value = tickets == TicketUse::Required;
+        let mut has_written = false;
+        for _ in 0..WRITES_PER_HANDLE {
+            let written = timeout(2 * SECOND, map.insert(self.run.unique(), value)).await;
+            if let Some(Ok(write)) = written {
+                let generation = write.version.generation;
+                let earlier = self.writers.borrow_mut().insert(generation, tickets);
+                let is_mixed = earlier == Some(tickets.opposite());
+                assert!(!is_mixed, "a node with another requirement has written");
+                has_written = true;
+            }
+            let is_mixed = map.view().values().any(|it| *it != value);
+            assert!(!is_mixed, "a node with another requirement has read");
+            self.run.pause().await;
+        }
+        has_written
+    }
+
+    /// Tries to use the map with the opposite requirement. Returns whether the open was refused.
+    async fn try_change(&self, network: &Network) -> bool {
+        let tickets = self.original.opposite();
+        let builder = Accounts::builder(network, ACCOUNTS);
+        let builder = builder.with_config(self.config(tickets).join_only());
+        match builder.writer().await {
+            // The node does not store the map, so the other members must reject it.
+            Ok(map) => {
+                self.use_map(&map, tickets).await;
+                // A member that cannot leave only prevents this process from using the map.
+                drop(timeout(2 * SECOND, map.leave()).await);
+                false
+            }
+            Err(error) => error.kind() == ErrorKind::Incompatible,
+        }
     }
 
     async fn serve_accounts(&self, network: &Network, replica: &Replica) -> Failure {
-        let run = &self.run;
-        let mut config = self.config();
         network
             .discovery()
             .add_ticket(Ticket::new(STAFF, "staff"))?;
-        let old_process = (!self.is_introduced.get()).then(|| {
-            self.old_processes.set(self.old_processes.get() + 1);
-            OldProcess(&self.old_processes)
-        });
-        if old_process.is_none() {
-            let accepts = |_: &[u8], _: &Holder<'_>| true;
-            config = config.require_ticket(TicketPredicate::new(STAFF, accepts));
-            // A process that opens the map early would stop the passive members before they matter.
-            while !self.is_enforced() {
-                sleep(POLL_INTERVAL).await;
-            }
-            sleep(run.duration(SECOND / 10, 6 * SECOND)).await;
-        }
-        let servers = run.control().deployment(SERVERS);
+        let servers = self.run.control().deployment(SERVERS);
+        let mut is_changed = self.is_changed.get();
+        let mut was_refused = false;
         loop {
-            run.pause().await;
+            self.run.pause().await;
             if !servers.is_ready(replica.name()) || self.has_ended.get() {
                 continue;
             }
-            let builder = Accounts::builder(network, ACCOUNTS).with_config(config.clone());
-            let Ok(map) = builder.writer().await else {
-                continue;
-            };
-            for _ in 0..WRITES_PER_HANDLE {
-                let is_secret = self.is_enforced();
-                let written = timeout(2 * SECOND, map.insert(run.unique(), is_secret)).await;
-                if let Some(Ok(write)) = written.filter(|_| is_secret) {
-                    reached(SECRET_WRITTEN);
-                    self.protected.borrow_mut().insert(write.version.generation);
-                }
-                run.pause().await;
+            if std::mem::take(&mut is_changed) && self.try_change(network).await {
+                reached(CHANGE_REFUSED);
+                was_refused = true;
+            }
+            let builder = Accounts::builder(network, ACCOUNTS);
+            let builder = builder.with_config(self.config(self.original));
+            if let Ok(map) = builder.writer().await
+                && self.use_map(&map, self.original).await
+                && was_refused
+            {
+                reached(ROLLED_BACK);
             }
         }
     }
@@ -119,29 +156,9 @@ impl IntrusionWorkload {
     async fn intrude(&self, network: &Network) -> Failure {
         loop {
             sleep(2 * SECOND).await;
-            if !self.is_enforced() || self.has_ended.get() {
-                continue;
-            }
-            let builder = Accounts::builder(network, ACCOUNTS);
-            let Ok(map) = builder
-                .with_config(self.config().join_only())
-                .writer()
-                .await
-            else {
-                continue;
-            };
-            for _ in 0..WRITES_PER_HANDLE {
+            if self.original == TicketUse::Required && !self.has_ended.get() {
                 reached(INTRUDER_TRIED);
-                // Until a passive member has met an active one, it cannot know of the tickets.
-                let protected = self.protected.borrow().clone();
-                if let Some(Ok(write)) = timeout(SECOND, map.insert(0, false)).await {
-                    let is_protected = protected.contains(&write.version.generation);
-                    assert!(!is_protected, "a node without a ticket has written");
-                    reached(OUTDATED_PASSIVE_MEMBERS.name);
-                }
-                let has_secret = map.view().values().any(|is_secret| *is_secret);
-                assert!(!has_secret, "a node without a ticket has read a secret");
-                sleep(POLL_INTERVAL).await;
+                self.try_change(network).await;
             }
         }
     }
@@ -158,7 +175,7 @@ impl Workload for IntrusionWorkload {
     }
 
     async fn faults(&self, _: &Control, _: std::time::Duration) -> AppResult {
-        self.is_introduced.set(true);
+        self.is_changed.set(true);
         Ok(())
     }
 

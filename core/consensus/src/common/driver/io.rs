@@ -404,8 +404,6 @@ pub enum Event {
     Suspended(String),
     /// A peer has incompatible options, so the two nodes ignore each other.
     Differs(PeerId, Difference),
-    /// A peer requires tickets, but this member does not. A passive member stops after this event.
-    TicketsRequired(PeerId),
     /// The state or the events of this voter differ from the local ones at this log index, and no
     /// majority shows which are correct. Reported once per peer and generation.
     Diverged(PeerId, Index),

@@ -50,8 +50,8 @@ pub struct MemberOptions {
     /// and serves the log, but applies no entry. It restores snapshots into the state that it was
     /// given, which may ignore them.
     pub is_passive: bool,
-    /// Whether the member bonds only with peers that have a valid ticket. The member announces this
-    /// to its peers, and a passive peer then stops.
+    /// Whether the member bonds only with peers that have a valid ticket. This must equal the
+    /// [requirement of the group](crate::Rules::requires_tickets).
     pub requires_tickets: bool,
     /// The node's zone. The leader spreads the voters over the zones.
     pub zone: Option<Zone>,

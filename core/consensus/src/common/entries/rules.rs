@@ -28,6 +28,9 @@ pub struct Rules {
     pub snapshot_interval: u64,
     /// The number of committed bytes that triggers an early snapshot.
     pub snapshot_bytes: u64,
+    /// Whether the members require tickets. This never changes, because a passive member could not
+    /// learn of the change, and would continue to admit nodes without a ticket.
+    pub requires_tickets: bool,
 }
 
 /// The latest release of the rules that this library version supports.
@@ -44,7 +47,7 @@ impl Rules {
         difference(machine, knows, self.machine, self.release)
     }
 
-    /// Returns the rules that a member with this configuration proposes.
+    /// Returns the rules that a member with this configuration proposes, if it requires no tickets.
     #[must_use]
     pub const fn new(release: u16, machine: UniqueId, config: &Config) -> Self {
         Self {
@@ -54,6 +57,7 @@ impl Rules {
             session_bytes_max: config.session_bytes_max,
             snapshot_interval: config.snapshot_interval,
             snapshot_bytes: config.snapshot_bytes,
+            requires_tickets: false,
         }
     }
 }
@@ -83,7 +87,7 @@ pub struct SharedOptions {
     pub knows: u16,
     /// The release that the member's generation uses, or 0 if it has no generation.
     pub uses: u16,
-    /// Whether the member requires tickets. Members may differ while tickets are being introduced.
+    /// Whether the member requires tickets.
     pub requires_tickets: bool,
 }
 
@@ -119,6 +123,11 @@ pub enum Difference {
         /// The release that the group uses.
         uses: u16,
     },
+    /// Only one of this node and the group requires tickets.
+    Tickets {
+        /// Whether this node requires them.
+        ours: bool,
+    },
 }
 
 impl Default for SharedOptions {
@@ -142,6 +151,10 @@ impl SharedOptions {
             let ours = self.storage;
             let theirs = theirs.storage;
             return Some(Difference::Storage { ours, theirs });
+        }
+        if self.requires_tickets != theirs.requires_tickets {
+            let ours = self.requires_tickets;
+            return Some(Difference::Tickets { ours });
         }
         difference(self.machine, self.knows, theirs.machine, theirs.uses).or_else(|| {
             let knows = theirs.knows;
@@ -181,6 +194,14 @@ impl fmt::Display for Difference {
                 f,
                 "the group uses rules release {uses}, but the other node only supports up to \
                  {knows}; upgrade that node"
+            ),
+            Self::Tickets { ours: true } => f.write_str(
+                "this node requires tickets, but the group was created without them; remove \
+                 require_ticket, or copy the data to a new group",
+            ),
+            Self::Tickets { ours: false } => f.write_str(
+                "this node requires no tickets, but the group was created with them; add \
+                 require_ticket, or copy the data to a new group",
             ),
         }
     }

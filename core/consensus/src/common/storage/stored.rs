@@ -172,6 +172,7 @@ records! {
         session_bytes_max: u32,
         snapshot_interval: u64,
         snapshot_bytes: u64,
+        requires_tickets: bool,
     }
     struct Retention {
         messages: Option<u64>,

@@ -12,6 +12,8 @@ mod ownership;
 mod passive;
 #[cfg(feature = "long")]
 mod readiness;
+#[cfg(feature = "long")]
+mod tickets;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -105,27 +105,6 @@ fn a_group_that_requires_tickets_never_runs_passively() {
 }
 
 #[test]
-fn passive_members_stop_when_tickets_are_introduced_until_the_map_is_opened() {
-    run(SHOP, async |shop| {
-        restart_without(shop, durable()).await;
-        HOSTS.iter().for_each(|host| shop.add_ticket(host));
-        let node = shop.node("shop-0");
-        let guarded = || durable().require_ticket(AnyTicket);
-        let map = super::Numbers::builder(&node, SEGMENTS).with_config(guarded());
-        let map = map.writer().await.unwrap();
-        shop.sleep(5).await;
-        assert!(shop.group("shop-1", SEGMENTS).is_none());
-        // The record survives a restart, in which the node has no ticket and meets no writer.
-        shop.pods.evict("shop-2", super::seconds(1)).await;
-        shop.sleep(15).await;
-        assert!(shop.group("shop-2", SEGMENTS).is_none());
-        // An active member without validators continues.
-        let _unguarded = shop.open("shop-1", SEGMENTS, durable()).await;
-        map.insert(2, 2).await.unwrap();
-    });
-}
-
-#[test]
 fn a_passive_member_of_a_log_compacts_and_retains_all_messages() {
     run(
         ShopSetup {
