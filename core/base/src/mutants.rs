@@ -135,6 +135,7 @@ mutants! {
     DeclarationIgnored: "a hosted group is opened only with the declared type and settings",
     StartedWhileStopping: "a member starts only after the node's previous one has ended",
     CancelledStartRetained: "a cancelled start does not block later requests",
+    HostSkipsProof: "a host joins a new group only after a member has proved its credentials",
     TicketRequirementChanged: "a stored group is opened only with its requirement of tickets",
     LastCopyDeleted: "a durable member deletes its data only after a leader has cleared it",
     LeaversNotReplaced: "a leaving voter is replaced first if a learner has caught up",

@@ -3,13 +3,13 @@
 use std::fmt;
 
 use smalti_base::Error;
-use smalti_base::id::StoreId;
 use smalti_collections::Collection;
 
 use super::access::CollectionAccess;
 use super::client::CollectionClient;
 use super::config::CollectionConfig;
 use super::handle::{Reader, Writer};
+use super::name::CollectionName;
 use super::opened::{OpenMode, open};
 use crate::Network;
 use crate::groups::GroupAccess;
@@ -54,7 +54,7 @@ impl<C: Collection> Replicated for C {
         } else {
             OpenMode::Writer
         };
-        let opening = open::<C>(builder.network, builder.id, builder.config, mode);
+        let opening = open::<C>(builder.network, builder.name, builder.config, mode);
         Box::pin(async move { opening.await.map(Writer::new) })
     }
 
@@ -64,7 +64,10 @@ impl<C: Collection> Replicated for C {
         Box::pin(async move {
             let groups = builder.network.groups();
             let config = builder.config;
-            let gateway = config.group(groups, C::KIND, builder.id)?.connect().await?;
+            let gateway = config
+                .group(groups, C::KIND, builder.name)?
+                .connect()
+                .await?;
             let access = CollectionAccess::new(GroupAccess::client(&gateway), config.version, None);
             Ok(Writer::with(access, gateway))
         })
@@ -94,16 +97,16 @@ impl<C: Collection> Replicated for C {
 #[must_use = "the collection is not opened until a reader or writer is awaited"]
 pub struct CollectionBuilder<'a, C: Replicated> {
     pub(crate) network: &'a Network,
-    pub(crate) id: StoreId,
+    pub(crate) name: CollectionName,
     pub(crate) config: CollectionConfig,
     pub(crate) options: C::Options,
 }
 
 impl<'a, C: Replicated> CollectionBuilder<'a, C> {
-    pub(crate) fn new(network: &'a Network, id: StoreId) -> Self {
+    pub(crate) fn new(network: &'a Network, name: CollectionName) -> Self {
         Self {
             network,
-            id,
+            name,
             config: CollectionConfig::default(),
             options: C::Options::default(),
         }
@@ -123,8 +126,8 @@ impl<'a, C: Replicated> CollectionBuilder<'a, C> {
     ///
     /// # Errors
     /// Fails if this node has the collection open with other types or settings, if the
-    /// configuration is invalid or has a write verifier without the write secret, or if the stored
-    /// data cannot be loaded.
+    /// configuration is invalid or has a write verifier without the write secret, if the name has
+    /// more than 100 bytes, or if the stored data cannot be loaded.
     ///
     /// # Cancel safety
     /// If the future is dropped, the collection can be opened again immediately.
@@ -222,7 +225,7 @@ impl<C: Collection> CollectionBuilder<'_, C> {
     /// # Ok(()) }
     /// ```
     pub async fn reader(self) -> Result<Reader<C>, Error> {
-        let opening = open::<C>(self.network, self.id, self.config, OpenMode::Reader);
+        let opening = open::<C>(self.network, self.name, self.config, OpenMode::Reader);
         opening.await.map(Reader::new)
     }
 
@@ -247,7 +250,7 @@ impl<C: Collection> CollectionBuilder<'_, C> {
     /// # Ok(()) }
     /// ```
     pub async fn online_reader(self) -> Result<Reader<C>, Error> {
-        let opening = open::<C>(self.network, self.id, self.config, OpenMode::OnlineReader);
+        let opening = open::<C>(self.network, self.name, self.config, OpenMode::OnlineReader);
         opening.await.map(Reader::new)
     }
 }
@@ -255,7 +258,7 @@ impl<C: Collection> CollectionBuilder<'_, C> {
 impl<C: Replicated> fmt::Debug for CollectionBuilder<'_, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CollectionBuilder")
-            .field("id", &self.id)
+            .field("name", &self.name)
             .field("config", &self.config)
             .finish_non_exhaustive()
     }

@@ -1,12 +1,13 @@
 //! The configuration of a collection.
 
-use smalti_base::Error;
+use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, LeadershipPreference};
 
-use super::{Cell, Collection, Map, Once, PriorityQueue, Set};
+use super::{Cell, Collection, CollectionName, Map, Once, PriorityQueue, Set};
+use crate::admin::inspection::NAME_LEN_MAX;
 use crate::groups::{COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, NoOp, Storage};
 use crate::tickets::{TicketValidator, Validators};
 
@@ -323,7 +324,7 @@ impl CollectionConfig {
     }
 
     /// See [`GroupBuilder::in_family`].
-    pub(crate) fn family(&self, kind: &str) -> GroupKey {
+    fn family(&self, kind: &str) -> GroupKey {
         self.key(kind, StoreId::named(""))
     }
 
@@ -336,21 +337,29 @@ impl CollectionConfig {
         }
     }
 
-    /// Returns a builder for the group of the collection `id`, which is of the given kind.
+    /// Returns a builder for the group of the collection `name`, which is of the given kind.
     pub(crate) fn group(
         &self,
         groups: &Groups,
         kind: &str,
-        id: StoreId,
+        name: impl Into<CollectionName>,
     ) -> Result<GroupBuilder<NoOp>, Error> {
         // The group receives only a digest of the secret, so it cannot detect an empty one.
         if self.secret.as_ref().is_some_and(GroupKey::is_empty) {
             return Err(crate::groups::empty_key());
         }
-        let mut group = groups.with_key(self.key(kind, id)).with_name(id.label());
-        if id.name().is_some() {
-            group = group.in_family(self.family(kind));
-        }
+        let CollectionName { id, text } = name.into();
+        let mut group = groups.with_key(self.key(kind, id));
+        group = match text {
+            // No host could learn the name, so the collection would silently have a single copy.
+            Some(name) if name.len() > NAME_LEN_MAX => {
+                return Err(invalid_input(format!(
+                    "the name '{name}' exceeds the maximum of {NAME_LEN_MAX} bytes"
+                )));
+            }
+            Some(name) => group.with_name(name).in_family(self.family(kind)),
+            None => group.with_name(id.short()),
+        };
         if let Some(secret) = &self.write_secret {
             group = group.with_write_key(secret.clone());
         }

@@ -29,7 +29,7 @@ pub trait CollectionDef {
 
     /// Returns a builder with the declared id and options.
     fn builder(network: &Network) -> CollectionBuilder<'_, Self::Collection> {
-        CollectionBuilder::new(network, Self::ID).with_config(Self::config())
+        CollectionBuilder::new(network, Self::ID.into()).with_config(Self::config())
     }
 
     /// Connects to the collection as a [client](CollectionBuilder::client), which has no disk, no

@@ -18,6 +18,7 @@ use super::error::incompatible_key;
 use super::export::{CollectionKind, CollectionService};
 use super::lease_expiry;
 use super::member::{CollectionMember, MemberShared};
+use super::name::CollectionName;
 use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;
@@ -57,11 +58,11 @@ pub(super) struct OpenCollection {
 /// Opens a collection.
 pub(super) fn open<C: Collection>(
     network: &Network,
-    id: StoreId,
+    name: CollectionName,
     config: CollectionConfig,
     mode: OpenMode,
 ) -> BoxFuture<'_, Result<Arc<OpenCollection>, Error>> {
-    OpenCollection::open(network, CollectionType::of::<C>(), id, config, mode)
+    OpenCollection::open(network, CollectionType::of::<C>(), name, config, mode)
 }
 
 /// Waits until this node belongs to a generation of `group`, or the group has stopped.
@@ -204,12 +205,12 @@ impl OpenCollection {
     fn open<'a>(
         network: &'a Network,
         collection: CollectionType,
-        id: StoreId,
+        name: CollectionName,
         config: CollectionConfig,
         mode: OpenMode,
     ) -> BoxFuture<'a, Result<Arc<Self>, Error>> {
         Box::pin(async move {
-            let opened = Self::join(network, collection, id, config, mode).await?;
+            let opened = Self::join(network, collection, name, config, mode).await?;
             match mode {
                 OpenMode::Reader | OpenMode::Writer => {}
                 OpenMode::OnlineReader | OpenMode::OnlineWriter => opened.wait_online().await?,
@@ -221,12 +222,13 @@ impl OpenCollection {
     async fn join(
         network: &Network,
         collection: CollectionType,
-        id: StoreId,
+        name: CollectionName,
         config: CollectionConfig,
         mode: OpenMode,
     ) -> Result<Self, Error> {
+        let id = name.id;
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
-        let group = config.group(network.groups(), collection.kind, id)?;
+        let group = config.group(network.groups(), collection.kind, name)?;
         if let Some(running) = group.replaced_state(collection.id) {
             let check = move || collection.check_replacement(&running);
             let runtime = network.tasks().runtime();

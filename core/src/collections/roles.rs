@@ -23,7 +23,7 @@ macro_rules! roles {
             /// ```
             pub fn builder(
                 network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
+                id: impl Into<crate::collections::CollectionName>,
             ) -> crate::collections::CollectionBuilder<'_, Self> {
                 crate::collections::CollectionBuilder::new(network, id.into())
             }
@@ -55,7 +55,7 @@ macro_rules! roles {
             /// ```
             pub async fn writer(
                 network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
+                id: impl Into<crate::collections::CollectionName>,
             ) -> Result<crate::collections::Writer<Self>, crate::Error> {
                 Self::builder(network, id).writer().await
             }
@@ -87,7 +87,7 @@ macro_rules! roles {
             /// ```
             pub async fn reader(
                 network: &crate::Network,
-                id: impl Into<smalti_base::id::StoreId>,
+                id: impl Into<crate::collections::CollectionName>,
             ) -> Result<crate::collections::Reader<Self>, crate::Error> {
                 Self::builder(network, id).reader().await
             }

@@ -92,7 +92,7 @@ pub(crate) use api::service::{
 };
 pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub use clients::{Gateway, GroupClient};
-pub(crate) use clients::{GroupAccess, WatchSlot, decode_parts};
+pub(crate) use clients::{GroupAccess, MemberVerifier, WatchSlot, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub(crate) use error::empty_key;
 pub use error::{CommandError, QueryError, Stopped};

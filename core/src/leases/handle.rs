@@ -8,7 +8,6 @@ use std::sync::Arc;
 use futures_util::future::{OptionFuture, join};
 use serde::Serialize;
 use smalti_base::error::{Error, ErrorKind};
-use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::contents::{Probe, comparator};
 use smalti_collections::leases::Settings;
@@ -19,8 +18,8 @@ use super::lease::Lease;
 use crate::Network;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{
-    CollectionBuilder, CollectionConditions, KeyBounds, MapChange, Reader, Replicated, Version,
-    Watch, erased,
+    CollectionBuilder, CollectionConditions, CollectionName, KeyBounds, MapChange, Reader,
+    Replicated, Version, Watch, erased,
 };
 use crate::groups::{Gateway, GroupAdmin, Queried, QueryError};
 use crate::runtime::BoxFuture;
@@ -88,7 +87,12 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
             let settings = builder.settings();
             let table = builder.table().writer().await?;
             let start = |in_use| {
-                tasks.start_leases(builder.id, table.access.clone(), settings, Some(in_use))
+                tasks.start_leases(
+                    builder.name.id,
+                    table.access.clone(),
+                    settings,
+                    Some(in_use),
+                )
             };
             let task = table.group().wrapper(start);
             if task.settings != settings {
@@ -97,7 +101,7 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
                 };
                 let message = format!(
                     "failed to open '{}': this node uses it with {}, but {} were requested",
-                    builder.id.label(),
+                    builder.name.id.label(),
                     describe(task.settings),
                     describe(settings)
                 );
@@ -122,7 +126,7 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
             Ok(Leases {
                 inner: Arc::new(Gateway::clone(&table)),
                 replica: None,
-                task: tasks.start_leases(builder.id, access, builder.settings(), None),
+                task: tasks.start_leases(builder.name.id, access, builder.settings(), None),
             })
         })
     }
@@ -130,7 +134,7 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
 
 impl<'a, K: Key, V: Value> CollectionBuilder<'a, Leases<K, V>> {
     fn table(&self) -> CollectionBuilder<'a, TypedLeases<K, V>> {
-        CollectionBuilder::new(self.network, self.id).with_config(self.config.clone())
+        CollectionBuilder::new(self.network, self.name.clone()).with_config(self.config.clone())
     }
 
     fn settings(&self) -> Settings {
@@ -355,7 +359,10 @@ impl<K: Key, V: Value> Leases<K, V> {
     /// let locks = builder.with_time_to_live(Duration::from_secs(30)).online_writer().await?;
     /// # Ok(()) }
     /// ```
-    pub fn builder(network: &Network, id: impl Into<StoreId>) -> CollectionBuilder<'_, Self> {
+    pub fn builder(
+        network: &Network,
+        id: impl Into<CollectionName>,
+    ) -> CollectionBuilder<'_, Self> {
         CollectionBuilder::new(network, id.into())
     }
 

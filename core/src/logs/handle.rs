@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::Error;
-use smalti_base::id::{StoreId, UniqueId};
+use smalti_base::id::UniqueId;
 use smalti_base::value;
 use smalti_base::wire::bounded_list::BoundedVec;
 use smalti_collections::log::{
@@ -25,7 +25,7 @@ use super::member::{LogAccess, catch_up, join, offset};
 use super::outputs::OutputConsumerBuilder;
 use super::service::LogQuery;
 use crate::Network;
-use crate::collections::{CollectionBuilder, LOG_KIND, Replicated};
+use crate::collections::{CollectionBuilder, CollectionName, LOG_KIND, Replicated};
 use crate::groups::{Gateway, GroupAdmin, GroupBuilder, ReadMode, Retention, Stopped};
 use crate::runtime::BoxFuture;
 
@@ -72,7 +72,7 @@ impl<T: 'static> Replicated for Log<T> {
             let network = builder.network;
             let config = builder.config;
             let retention = builder.options;
-            let group = config.group(network.groups(), LOG_KIND, builder.id)?;
+            let group = config.group(network.groups(), LOG_KIND, builder.name)?;
             let joined = join(network.groups(), group, &config, retention).await?;
             if is_online {
                 catch_up(&joined.group, retention).await?;
@@ -88,7 +88,7 @@ impl<T: 'static> Replicated for Log<T> {
         Box::pin(async move {
             let network = builder.network;
             let config = builder.config;
-            let group = config.group(network.groups(), LOG_KIND, builder.id)?;
+            let group = config.group(network.groups(), LOG_KIND, builder.name)?;
             let gateway = group.connect().await?;
             let member = LogAccess::client(network, &gateway, config.version);
             Ok(Log::with(gateway, member))
@@ -121,7 +121,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> CollectionBuilder<'_, Log
     /// # Ok(()) }
     /// ```
     pub fn consumer(self) -> OutputConsumerBuilder<T> {
-        let group = self.config.group(self.network.groups(), LOG_KIND, self.id);
+        let group = self
+            .config
+            .group(self.network.groups(), LOG_KIND, self.name);
         OutputConsumerBuilder::new(group.and_then(GroupBuilder::into_reader))
     }
 }
@@ -135,7 +137,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Log<T> {
     /// let log = smalti::logs::Log::<String>::builder(&network, "audit").online_writer().await?;
     /// # Ok(()) }
     /// ```
-    pub fn builder(network: &Network, id: impl Into<StoreId>) -> CollectionBuilder<'_, Self> {
+    pub fn builder(
+        network: &Network,
+        id: impl Into<CollectionName>,
+    ) -> CollectionBuilder<'_, Self> {
         CollectionBuilder::new(network, id.into())
     }
 

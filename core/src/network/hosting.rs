@@ -2,6 +2,7 @@
 //!
 //! The catalog lists the ids of each node's groups, but a join requires the group's key, which is
 //! derived from its name. A host therefore requests the name of each unknown group from a member.
+//! Any node can list any group, so the host then waits until one member has proved its credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,16 +10,18 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::id::{GroupId, PeerId, StoreId};
+use smalti_base::mutant;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_collections::Collection;
 
 use super::Network;
 use crate::admin::inspection::{ListedGroup, NAME_LEN_MAX, inspect};
-use crate::collections::{CollectionConfig, CollectionType, LOG_KIND};
+use crate::collections::{CollectionConfig, CollectionName, CollectionType, LOG_KIND};
 use crate::connections::Connections;
 use crate::discovery::Discovery;
-use crate::groups::{GroupBuilder, Groups, LEADER_TIMEOUT, NoOp, Retention};
+use crate::groups::{GroupBuilder, Groups, LEADER_TIMEOUT, MemberVerifier, NoOp, Retention};
+use crate::runtime::BoxFuture;
 use crate::task::future_set::FutureSet;
 use crate::task::timer::Timer;
 use crate::task::warn_limited;
@@ -29,6 +32,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of members that must report an unsuitable name before a host ignores their group. A
 /// single member could use another name for the group.
 const REFUTATIONS_MAX: usize = 3;
+
+/// The timeout of a proof, which includes a dial and the exchange of both nodes' tickets.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The maximum number of proofs that a host requests from one peer at a time.
+const PROOFS_MAX: usize = 32;
 
 /// The names that a peer has reported for groups.
 type Names = BTreeMap<GroupId, Name>;
@@ -43,8 +52,8 @@ impl Network {
     /// The node joins the existing collections before it becomes
     /// [ready](crate::monitoring::MetricsSnapshot::not_ready), and joins further ones when another
     /// node creates them. It never creates a collection itself. It ignores a collection of another
-    /// kind, or with other secrets than those in `config`. Names longer than 100 bytes are not
-    /// supported.
+    /// kind, or with other secrets than those in `config`. Unless it stores a collection, it
+    /// joins only after a member has proved the secrets and the required tickets.
     ///
     /// The application opens a hosted collection as usual. The handle shares the running replica,
     /// so opening it again is cheap. Opening a collection of this kind with these secrets under
@@ -175,6 +184,8 @@ impl Network {
             hosted: BTreeMap::new(),
             refutations: BTreeMap::new(),
             asked: BTreeSet::new(),
+            proofs: BTreeMap::new(),
+            proving: BTreeMap::new(),
             misfit: None,
         };
         let replica = match contents {
@@ -184,7 +195,8 @@ impl Network {
         host.builder(&host.prefix)?
             .declare_host(&host.prefix, &replica)?;
         let startup = host.groups.delay_startup();
-        let running = host.run(self.discovery().clone(), startup);
+        let verifier = MemberVerifier::new(&host.prefix, host.builder(&host.prefix)?);
+        let running = host.run(self.discovery().clone(), verifier, startup);
         self.groups().tasks().spawn("host groups", running);
         Ok(())
     }
@@ -211,6 +223,22 @@ enum HostedType {
     Log(Retention),
 }
 
+/// The state of a group that a host must join, but does not store.
+#[derive(Default)]
+struct GroupProof {
+    /// Whether a member has proved its credentials.
+    is_given: bool,
+    /// The number of requests so far.
+    attempts: usize,
+}
+
+/// The result of a request for a proof.
+struct ProofAnswer {
+    peer: PeerId,
+    group: GroupId,
+    is_valid: bool,
+}
+
 /// The task that carries out one declaration.
 struct GroupHost {
     groups: Groups,
@@ -224,17 +252,22 @@ struct GroupHost {
     refutations: BTreeMap<GroupId, BTreeSet<PeerId>>,
     /// The peers with a pending request.
     asked: BTreeSet<PeerId>,
+    /// The hosted groups that require a proof before this node joins them.
+    proofs: BTreeMap<GroupId, GroupProof>,
+    /// The groups for which each peer has a pending request for a proof.
+    proving: BTreeMap<PeerId, BTreeSet<GroupId>>,
     /// Keeps the node unready while a stored group is incompatible with the declaration.
     misfit: Option<Arc<()>>,
 }
 
 impl GroupHost {
-    async fn run(mut self, discovery: Discovery, startup: Arc<()>) {
+    async fn run(mut self, discovery: Discovery, verifier: MemberVerifier, startup: Arc<()>) {
         let runtime = self.groups.tasks().runtime().clone();
         let mut watch = discovery.catalog_watch();
         let mut timer = Timer::new(runtime.clone());
         let mut ended = self.groups.watch_ended_members();
         let mut requests = FutureSet::default();
+        let mut answers = FutureSet::default();
         let mut startup = Some(startup);
         let mut uncertainty = (false, false);
         let mut deadline = runtime.now();
@@ -244,11 +277,16 @@ impl GroupHost {
             let members = self.groups.members_by_group(&catalog);
             self.learn_local_names(discovery.local_id(), &members);
             self.request_names(discovery.local_id(), &members, &mut requests);
-            let has_failed = !self.join_all(&members).await;
+            let joinable = self.select_joinable(discovery.local_id(), &members);
+            self.request_proofs(&verifier, &members, &mut answers);
+            let has_failed = !self.join_all(joinable).await;
 
-            // The node cannot tell whether groups exist until it has a catalog and their names.
-            let is_unknown =
-                |it| !self.hosted.contains_key(it) && !self.refutations.contains_key(it);
+            // The node cannot tell whether groups exist until it has a catalog, and their names and
+            // proofs.
+            let is_unknown = |it| match self.proofs.get(it) {
+                Some(proof) => !proof.is_given,
+                None => !self.hosted.contains_key(it) && !self.refutations.contains_key(it),
+            };
             let current = (catalog.peers_count() == 0, members.keys().any(is_unknown));
             let now = runtime.now();
             if std::mem::replace(&mut uncertainty, current) != current {
@@ -273,6 +311,11 @@ impl GroupHost {
                         self.learn(peer, group, &name);
                     }
                 },
+                answer = answers.next() => {
+                    if self.record_proof(&answer) {
+                        deadline = runtime.now() + LEADER_TIMEOUT;
+                    }
+                },
                 // Fails only if the node shuts down.
                 changed = watch.changed() => if changed.is_err() { return },
                 _ = member_ended => {},
@@ -286,10 +329,8 @@ impl GroupHost {
             HostedType::Collection(collection) => (collection.kind, Retention::default()),
             HostedType::Log(retention) => (LOG_KIND, retention),
         };
-        // An id retains its name only up to a limit, so the name is set separately.
-        let id = StoreId::named(name);
-        let group = self.config.group(&self.groups, kind, id)?.with_name(name);
-        let group = group.in_family(self.config.family(kind));
+        let name = CollectionName::without_interning(name);
+        let group = self.config.group(&self.groups, kind, name)?;
         Ok(group.with_retention(retention).hosted())
     }
 
@@ -298,8 +339,7 @@ impl GroupHost {
         // Any node can report any name. The id of a group is a hash of its keys, so an equal id
         // proves that the group has this name, the declared kind and the declared secrets.
         let id_of = |name| self.builder(name)?.group_id();
-        if name.len() <= NAME_LEN_MAX && name.starts_with(&self.prefix) && id_of(name) == Ok(group)
-        {
+        if name.starts_with(&self.prefix) && id_of(name) == Ok(group) {
             tracing::debug!(group = name, "found a group to host");
             self.hosted.insert(group, name.into());
         } else {
@@ -363,21 +403,114 @@ impl GroupHost {
         }
     }
 
-    /// Joins the hosted groups of which this node is not an active member. Returns `false` if a
-    /// join has failed.
-    async fn join_all(&mut self, members: &BTreeMap<GroupId, Vec<PeerId>>) -> bool {
-        let mut has_succeeded = true;
-        let mut has_misfit = false;
+    /// Returns the hosted groups that this node must join now, and notes those that require a proof.
+    fn select_joinable(
+        &mut self,
+        local: PeerId,
+        members: &BTreeMap<GroupId, Vec<PeerId>>,
+    ) -> Vec<Name> {
         // After a restart of all nodes, no member announces a group that cannot run passively.
         // Unless its hosts resume it, new nodes never receive it, and it is lost with the old
         // disks.
         let dormant = self.groups.dormant_groups();
+        // A proof lasts only until the join, because the group may be deleted afterwards.
+        let mut proofs = std::mem::take(&mut self.proofs);
+        let mut joinable = Vec::new();
         for (group, name) in &self.hosted {
+            let listed = members.get(group);
             // A passive member that is not announced may store only the record of a deletion.
-            let exists = members.contains_key(group) || dormant.contains_key(group);
-            if !exists || !self.groups.needs_host(*group) {
+            let is_stored =
+                dormant.contains_key(group) || listed.is_some_and(|it| it.contains(&local));
+            if !(is_stored || listed.is_some()) || !self.groups.needs_host(*group) {
                 continue;
             }
+            // Safety: a node without credentials could otherwise use up the groups of this node.
+            if !is_stored && !mutant!(self.groups.default_config(), HostSkipsProof) {
+                let proof = proofs.remove(group).unwrap_or_default();
+                if !self.proofs.entry(*group).or_insert(proof).is_given {
+                    continue;
+                }
+            }
+            joinable.push(name.clone());
+        }
+        joinable
+    }
+
+    /// Requests the missing proofs from all listed members, so that none of them can delay a join.
+    fn request_proofs(
+        &mut self,
+        verifier: &MemberVerifier,
+        members: &BTreeMap<GroupId, Vec<PeerId>>,
+        answers: &mut FutureSet<'static, ProofAnswer>,
+    ) {
+        let missing = self.proofs.iter().filter(|(_, proof)| !proof.is_given);
+        let mut missing = Vec::from_iter(missing.map(|(group, proof)| (proof.attempts, *group)));
+        // Groups whose proofs keep failing must not occupy the requests to a peer.
+        missing.sort_unstable();
+        for (_, group) in missing {
+            for &peer in &members[&group] {
+                let pending = self.proving.entry(peer).or_default();
+                if pending.len() < PROOFS_MAX && pending.insert(group) {
+                    self.proofs.entry(group).or_default().attempts += 1;
+                    answers.push(self.request_proof(verifier.clone(), peer, group));
+                }
+            }
+        }
+    }
+
+    /// Requests one proof. The future of a failed request includes the pause before the next one.
+    fn request_proof(
+        &self,
+        verifier: MemberVerifier,
+        peer: PeerId,
+        group: GroupId,
+    ) -> BoxFuture<'static, ProofAnswer> {
+        let name = self.hosted[&group].clone();
+        let builder = self.builder(&name);
+        let tasks = self.groups.tasks().clone();
+        Box::pin(async move {
+            let retry_at = tasks.runtime().now() + REQUEST_TIMEOUT;
+            let request = async { verifier.verify(peer, builder?).await };
+            let result = tasks
+                .timeout(PROOF_TIMEOUT, "proof of a member", request)
+                .await;
+            let is_valid = matches!(result, Some(Ok(())));
+            match result {
+                Some(Err(error)) if error.kind() == ErrorKind::Incompatible => {
+                    warn_limited!(tasks, group = %name, %error, "failed to host a group; retrying");
+                }
+                _ => tracing::debug!(group = %name, peer = %peer.short(), ?result, "proof ended"),
+            }
+            if !is_valid {
+                tasks
+                    .runtime()
+                    .sleep_until(retry_at, "proof of a member")
+                    .await;
+            }
+            ProofAnswer {
+                peer,
+                group,
+                is_valid,
+            }
+        })
+    }
+
+    /// Records the end of a request. Returns whether it is the first proof of its group.
+    fn record_proof(&mut self, answer: &ProofAnswer) -> bool {
+        self.proving
+            .entry(answer.peer)
+            .or_default()
+            .remove(&answer.group);
+        self.proving.retain(|_, pending| !pending.is_empty());
+        let proof = self.proofs.get_mut(&answer.group);
+        proof.is_some_and(|it| answer.is_valid && !std::mem::replace(&mut it.is_given, true))
+    }
+
+    /// Joins the groups with these names. Returns `false` if a join has failed.
+    async fn join_all(&mut self, names: Vec<Name>) -> bool {
+        let mut has_succeeded = true;
+        let mut has_misfit = false;
+        for name in &names {
             match self.join(name).await {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::Stopped => {}

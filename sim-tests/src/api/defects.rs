@@ -67,22 +67,6 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "A node without a ticket can use up the groups of a host",
-            50_000,
-        ),
-        world: "guest-fills-host",
-        explains: full_host,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A host can wait forever for a group that was deleted",
-            5_000,
-        ),
-        world: "host-joins-deleted-group",
-        explains: stale_host,
-    },
-    OpenDefect {
-        excuse: excuse(
             "`Groups::leave` can report the shutdown of a running node",
             5_000,
         ),
@@ -219,18 +203,6 @@ fn ignored_command(journal: &Journal, violation: &str) -> bool {
         && (concerns_generations(violation)
             || is_outage(violation)
             || violation.starts_with("a member has a value that the guest has written"))
-}
-
-fn full_host(journal: &Journal, violation: &str) -> bool {
-    journal.has_guest_groups && is_hosted(journal) && violation.contains("joined the maximum")
-}
-
-fn stale_host(journal: &Journal, violation: &str) -> bool {
-    let has_crashed = journal
-        .faults
-        .iter()
-        .any(|it| it.action == NodeAction::Crash);
-    is_hosted(journal) && has_crashed && violation.ends_with("end the tasks of the group")
 }
 
 fn false_shutdown(_: &Journal, violation: &str) -> bool {

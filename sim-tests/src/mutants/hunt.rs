@@ -128,6 +128,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping
         | Mutant::CancelledStartRetained
+        | Mutant::HostSkipsProof
         | Mutant::TicketRequirementChanged
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored

@@ -25,5 +25,6 @@ pub(crate) use event_client::{EventClient, Followed};
 pub(crate) use handle::WatchSlot;
 pub use handle::{Gateway, GroupClient};
 pub(crate) use server::{ClientProtocol, serve};
+pub(crate) use target::MemberVerifier;
 #[cfg(feature = "testing")]
 pub use target::request_events;

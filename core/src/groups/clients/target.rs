@@ -1,16 +1,18 @@
 //! Lists the members of a group, sends requests to them, and checks their credentials.
 
+use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
 use smalti_consensus::clients::{
     Candidate, ClientRequest, FollowEnd, GatewayAccepted, GatewayRefusal, Service,
 };
+use smalti_consensus::events::EventStart;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
 use super::server::{ClientProtocol, RequestAnswer, queue, receive, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
-use crate::groups::{GroupCredentials, Groups};
+use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 
 /// The stream to a member that has accepted a request.
@@ -135,6 +137,53 @@ impl ClientTarget {
     }
 }
 
+/// Checks that the peers which list a group have its keys and the required tickets.
+#[derive(Clone)]
+pub(crate) struct MemberVerifier {
+    groups: Groups,
+    /// All groups share the gate, so that the tickets of each peer are validated only once.
+    gate: Option<Gate>,
+}
+
+impl MemberVerifier {
+    /// Creates a verifier for groups that require the same tickets as the one of `builder`.
+    pub(crate) fn new(name: &str, builder: GroupBuilder<NoOp>) -> Self {
+        let groups = builder.options.groups;
+        let gate = groups.0.gates.open(name, builder.options.validators);
+        Self { groups, gate }
+    }
+
+    /// Checks that `peer` is a member of the group of `builder`, and would admit this node.
+    ///
+    /// This is the handshake of a consumer of events, which requires no leader. The future has no
+    /// timeout.
+    pub(crate) async fn verify(
+        self,
+        peer: PeerId,
+        builder: GroupBuilder<NoOp>,
+    ) -> Result<(), Error> {
+        let failed = |end| Error::new(ErrorKind::Unavailable, end);
+        let (_, _, credentials) = builder.into_reader()?;
+        // A peer without a ticket then causes no traffic, however many groups it lists.
+        if !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+            return Err(failed(FollowEnd::Refused(GatewayRefusal::MissingTicket)));
+        }
+        let ours = self.gate.is_some();
+        let target = ClientTarget {
+            groups: self.groups,
+            group: credentials.group,
+            keys: credentials.keys,
+            gate: self.gate,
+        };
+        let link = target.connect(peer, Service::Events(EventStart::Last(0), None));
+        if link.await.map_err(failed)?.accepted.requires_tickets != ours {
+            let difference = Difference::Tickets { ours };
+            return Err(Error::new(ErrorKind::Incompatible, difference.to_string()));
+        }
+        Ok(())
+    }
+}
+
 /// Requests the events of a group from `peer`, as a client does once it has selected that peer.
 ///
 /// # Errors
@@ -146,7 +195,7 @@ pub async fn request_events(
     credentials: GroupCredentials,
     filter: Option<smalti_consensus::clients::KeyFilter>,
 ) -> Result<(), FollowEnd> {
-    let service = Service::Events(smalti_consensus::events::EventStart::Oldest, filter);
+    let service = Service::Events(EventStart::Oldest, filter);
     let target = ClientTarget::new(groups.clone(), credentials);
     target.connect(peer, service).await.map(drop)
 }

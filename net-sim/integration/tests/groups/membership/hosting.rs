@@ -212,3 +212,86 @@ fn concurrent_requests_for_a_tenant_share_its_map() {
         }
     });
 }
+
+/// Returns the number of groups that a host joins while a guest without a ticket lists `count`.
+#[cfg(feature = "long")]
+fn groups_joined_for_a_guest(count: u32, mutant: Option<smalti_base::Mutant>) -> usize {
+    use smalti_core::Network;
+    use smalti_sim::{Simulation, sleep};
+
+    let joined = std::rc::Rc::new(std::cell::Cell::new(0));
+    let result = joined.clone();
+    let host = move |network: Network| {
+        let joined = joined.clone();
+        async move {
+            let ticket = Ticket::new(AnyTicket.class(), vec![1]);
+            network.discovery().add_ticket(ticket)?;
+            let config = CollectionConfig::default().require_ticket(AnyTicket);
+            network.host::<Numbers>("tenant/", config)?;
+            sleep(super::seconds(45)).await;
+            let listed = network.list_groups().await;
+            assert_eq!(listed.len(), count as usize);
+            joined.set(network.groups().joined().len());
+            Ok(())
+        }
+    };
+    let guest = move |network: Network| async move {
+        let mut maps = Vec::new();
+        for number in 0..count {
+            maps.push(Numbers::writer(&network, format!("tenant/{number}")).await?);
+        }
+        std::future::pending().await
+    };
+    let mut config = smalti_core::network::Config::default();
+    config.consensus = config.consensus.with_mutant(mutant);
+    Simulation::new(1)
+        .with_production_settings()
+        .duration(super::seconds(600))
+        .host_with("host", move |it| it.with_config(config.clone()), host)
+        .service("guest", guest)
+        .run()
+        .unwrap();
+    result.get()
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn a_host_joins_no_group_of_a_node_without_a_ticket() {
+    assert_eq!(groups_joined_for_a_guest(512, None), 0);
+    let mutant = smalti_base::Mutant::HostSkipsProof;
+    assert_eq!(groups_joined_for_a_guest(3, Some(mutant)), 3);
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn a_new_host_is_ready_only_after_it_has_joined_many_groups() {
+    const COUNT: usize = 100;
+    run(HOSTING, async |shop| {
+        let names = Vec::from_iter((0..COUNT).map(|it| format!("tenant/{it}")));
+        let maps = names
+            .iter()
+            .map(|name| shop.open("shop-0", name, durable()));
+        futures_util::future::join_all(maps).await;
+        shop.sleep(5).await;
+        shop.pods.lose_disks("shop-2", super::seconds(1)).await;
+        shop.pods.ready().await.unwrap();
+        assert_eq!(shop.node("shop-2").groups().joined().len(), COUNT + 1);
+    });
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn every_name_is_either_hosted_or_refused() {
+    run(HOSTING, async |shop| {
+        let longest = format!("{ACME:x<100}");
+        let node = shop.node("shop-0");
+        let too_long = Numbers::builder(&node, format!("{longest}x")).with_config(durable());
+        let refused = too_long.writer().await.unwrap_err();
+        assert_eq!(refused.kind(), smalti_core::ErrorKind::InvalidInput);
+        for name in [&longest, "tenant/\u{1b}\n"] {
+            let map = shop.open("shop-0", name, durable()).await;
+            shop.sleep(5).await;
+            assert_eq!(map.status().voters.len(), 3, "{name:?}");
+        }
+    });
+}
