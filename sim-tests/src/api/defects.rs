@@ -99,14 +99,6 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     },
     OpenDefect {
         excuse: excuse(
-            "A client can report a missing ticket although its member is only unreachable",
-            5_000,
-        ),
-        world: "frozen-member-denies-client",
-        explains: false_denial,
-    },
-    OpenDefect {
-        excuse: excuse(
             "Opening an in-memory group while its last member leaves takes 8 s or more",
             5_000,
         ),
@@ -284,10 +276,4 @@ fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
             && members(journal).any(ends_nearby)
     };
     !journal.setup.is_durable && members(journal).any(is_delayed) && is_lasting_outage(violation)
-}
-
-fn false_denial(journal: &Journal, violation: &str) -> bool {
-    !journal.faults.is_empty()
-        && violation.starts_with("Open fails with PermissionDenied")
-        && violation.contains("lacks a valid ticket")
 }

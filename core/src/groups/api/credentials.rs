@@ -50,4 +50,17 @@ impl Groups {
             .timeout(TICKET_TIMEOUT, "admin tickets", admitted);
         admitted.await == Some(true)
     }
+
+    /// Like [`has_tickets`](Self::has_tickets), but returns `None` if the current tickets of `peer`
+    /// remain unknown, for example because `peer` has become unreachable.
+    pub(crate) async fn decide_tickets(&self, gate: Option<&Gate>, peer: PeerId) -> Option<bool> {
+        if self.has_tickets(gate, peer).await {
+            return Some(true);
+        }
+        let decision = gate?.authorize(&peer, None);
+        let tasks = &self.0.tasks;
+        tasks
+            .timeout(TICKET_TIMEOUT, "current tickets", decision)
+            .await
+    }
 }

@@ -103,7 +103,8 @@ async fn authorize(
     if !request.proof.proves_group_key(session, &key) {
         return Err(GatewayRefusal::MissingGroupKey);
     }
-    if !groups.has_tickets(gate.as_ref(), peer).await {
+    let has_tickets = groups.decide_tickets(gate.as_ref(), peer).await;
+    if !has_tickets.ok_or(GatewayRefusal::Unavailable)? {
         return Err(GatewayRefusal::MissingTicket);
     }
     let accepted = GatewayAccepted {

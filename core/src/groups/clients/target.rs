@@ -110,20 +110,22 @@ impl ClientTarget {
             // Safety: any node can claim to be a member, so no key or value is sent or accepted
             // before a proof.
             Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
-                if groups.has_tickets(self.gate.as_ref(), peer).await {
-                    if let Service::Events(_, Some(filter)) = &service {
-                        queue(&mut sender, filter)?;
-                        sender.flush().await?;
+                match groups.decide_tickets(self.gate.as_ref(), peer).await {
+                    Some(true) => {
+                        if let Service::Events(_, Some(filter)) = &service {
+                            queue(&mut sender, filter)?;
+                            sender.flush().await?;
+                        }
+                        Ok(MemberLink {
+                            peer,
+                            accepted,
+                            sender,
+                            receiver,
+                            watch,
+                        })
                     }
-                    Ok(MemberLink {
-                        peer,
-                        accepted,
-                        sender,
-                        receiver,
-                        watch,
-                    })
-                } else {
-                    Err(FollowEnd::Refused(GatewayRefusal::MissingTicket))
+                    Some(false) => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
+                    None => Err(FollowEnd::Stalled),
                 }
             }
             Ok(_)
