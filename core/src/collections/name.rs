@@ -27,6 +27,9 @@ pub struct CollectionName {
 
 impl CollectionName {
     /// Converts a name that a peer has reported, which must not fill the table of names.
+    ///
+    /// # Panics
+    /// Panics if `name` is too long for [`StoreId::named`].
     pub(crate) fn without_interning(name: &str) -> Self {
         Self {
             id: StoreId::named(name),

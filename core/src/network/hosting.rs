@@ -339,7 +339,8 @@ impl GroupHost {
         // Any node can report any name. The id of a group is a hash of its keys, so an equal id
         // proves that the group has this name, the declared kind and the declared secrets.
         let id_of = |name| self.builder(name)?.group_id();
-        if name.starts_with(&self.prefix) && id_of(name) == Ok(group) {
+        if name.len() <= NAME_LEN_MAX && name.starts_with(&self.prefix) && id_of(name) == Ok(group)
+        {
             tracing::debug!(group = name, "found a group to host");
             self.hosted.insert(group, name.into());
         } else {

@@ -298,6 +298,9 @@ async fn writes_require_the_secret_the_write_key_and_a_ticket() {
     let config = CollectionConfig::default().require_ticket(staff());
     let gated = Cell::<u8>::builder(&node, "gated").with_config(config);
     let gated = gated.online_writer().await.unwrap();
+    let report = command(&node, "inspect").output().await.unwrap().stdout;
+    let report = String::from_utf8(report).unwrap();
+    assert!(report.contains("REQUIRES TICKETS\ngated\n\n"), "{report}");
     fails(&node, "put gated 1", "--ticket-file").await;
     let token = ticket(SecretKey::from(OPERATOR).peer_id()).data;
     for (arguments, expected) in [
