@@ -30,22 +30,6 @@ const fn excuse(name: &'static str, limit_ppm: u32) -> Excuse {
 pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
     OpenDefect {
         excuse: excuse(
-            "A node without a ticket can use up the groups of a host",
-            50_000,
-        ),
-        world: "guest-fills-host",
-        explains: full_host,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A host can wait forever for a group that was deleted",
-            5_000,
-        ),
-        world: "host-joins-deleted-group",
-        explains: stale_host,
-    },
-    OpenDefect {
-        excuse: excuse(
             "`leave` can report the last durable copy although another writer is online",
             5_000,
         ),
@@ -59,14 +43,6 @@ pub(super) const OPEN_DEFECTS: &[OpenDefect] = &[
         ),
         world: "rolled-back-voter",
         explains: distrusted_voter,
-    },
-    OpenDefect {
-        excuse: excuse(
-            "A client can report a missing ticket although its member is only unreachable",
-            5_000,
-        ),
-        world: "frozen-member-denies-client",
-        explains: false_denial,
     },
     OpenDefect {
         excuse: excuse(
@@ -104,25 +80,6 @@ fn members(journal: &Journal) -> impl Iterator<Item = &HandleRecord> {
         .handles
         .iter()
         .filter(|handle| handle.role != HandleRole::Client)
-}
-
-fn is_hosted(journal: &Journal) -> bool {
-    journal
-        .processes
-        .iter()
-        .any(|process| process.hosts_since < Stamp::NEVER)
-}
-
-fn full_host(journal: &Journal, violation: &str) -> bool {
-    journal.has_guest_groups && is_hosted(journal) && violation.contains("joined the maximum")
-}
-
-fn stale_host(journal: &Journal, violation: &str) -> bool {
-    let has_crashed = journal
-        .faults
-        .iter()
-        .any(|it| it.action == NodeAction::Crash);
-    is_hosted(journal) && has_crashed && violation.ends_with("end the tasks of the group")
 }
 
 fn false_last_copy(journal: &Journal, violation: &str) -> bool {
@@ -173,10 +130,4 @@ fn joined_ended_generation(journal: &Journal, violation: &str) -> bool {
             && members(journal).any(ends_nearby)
     };
     !journal.setup.is_durable && members(journal).any(is_delayed) && is_lasting_outage(violation)
-}
-
-fn false_denial(journal: &Journal, violation: &str) -> bool {
-    !journal.faults.is_empty()
-        && violation.starts_with("Open fails with PermissionDenied")
-        && violation.contains("lacks a valid ticket")
 }

@@ -131,7 +131,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeclarationIgnored
         | Mutant::StartedWhileStopping
         | Mutant::CancelledStartRetained
-        | Mutant::PassiveIgnoresTickets
+        | Mutant::HostSkipsProof
+        | Mutant::TicketRequirementChanged
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored
         | Mutant::LossyCommandApplied
