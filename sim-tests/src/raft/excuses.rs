@@ -40,6 +40,4 @@ excuses! {
         "assumption 5, the limits of group creation", None, 10_000;
     UNKNOWN_VOTERS: "a recovery overlooked a member",
         "open defect, a partitioned member can recover from an older state", None, 20_000;
-    QUORUM_ROLLED_BACK: "a leader reached a quorum only with a rolled-back voter",
-        "open defect, a rolled-back voter can hide a lost quorum", Some(SPARSE_CHECKS), 20_000;
 }

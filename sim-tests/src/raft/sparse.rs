@@ -228,18 +228,8 @@ fn must_wait(
     disconnected: &[(NodeIndex, NodeIndex)],
 ) -> Option<&'static str> {
     let (_, leader) = leader(sim).filter(|_| !disconnected.is_empty())?;
-    if !reaches_quorum(sim, leader, disconnected, |_| true) {
-        return None;
-    }
-    // The replies of a rolled-back voter keep the leader from stepping down, but commit nothing.
-    let ledger = &sim.environment().harness.ledger;
-    let can_commit = reaches_quorum(sim, leader, disconnected, |voter| {
-        !ledger.was_rolled_back(&voter.me)
-    });
-    if !is_connected(node, leader, disconnected) {
-        return Some(excuses::LEADER_UNREACHABLE);
-    }
-    (!can_commit).then_some(excuses::QUORUM_ROLLED_BACK)
+    let has_quorum = reaches_quorum(sim, leader, disconnected, |_| true);
+    (has_quorum && !is_connected(node, leader, disconnected)).then_some(excuses::LEADER_UNREACHABLE)
 }
 
 /// Returns the leader with the highest term.

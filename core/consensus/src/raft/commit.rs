@@ -49,7 +49,6 @@ impl Raft {
         } else {
             ctx.disk.durable_last()
         };
-        let counts_suspects = mutant!(self.config, RolledBackAckCounted);
         let configuration =
             &self.quorum_configuration(mutant!(self.config, JointCommitByNewVoters));
         if mutant!(self.config, LearnerCounted) {
@@ -59,9 +58,7 @@ impl Raft {
             if *voter == self.me {
                 return own.0;
             }
-            let progress = leading.progress.get(voter);
-            let trusted = progress.filter(|it| !it.is_suspect || counts_suspects);
-            trusted.map_or(0, |it| it.matched.0)
+            self.counted(voter).map_or(0, |it| it.matched.0)
         }))
     }
 

@@ -93,8 +93,7 @@ impl Raft {
             if *voter == self.me {
                 return u64::MAX;
             }
-            let progress = leading.progress.get(voter);
-            progress
+            self.counted(voter)
                 .map_or(leading.since, |it| it.last_contact)
                 .as_nanos()
         });

@@ -75,7 +75,7 @@ impl Raft {
         if self.has_ended && !mutant!(self.config, ReadWhileSealed) {
             return;
         }
-        let RoleState::Leader(leading) = &mut self.state else {
+        let Some(leading) = self.leader_state() else {
             return;
         };
         // A generation cannot serve reads while its creator could still lose it in a crash.
@@ -87,14 +87,7 @@ impl Raft {
             if *voter == me {
                 return ours;
             }
-            let progress = leading.progress.get(voter);
-            progress.map_or(0, |progress| {
-                if progress.is_suspect {
-                    0
-                } else {
-                    progress.round
-                }
-            })
+            self.counted(voter).map_or(0, |it| it.round)
         });
         // Safety: the voters can elect another leader without any learner.
         if mutant!(self.config, LearnerConfirmsRead) {
@@ -108,7 +101,8 @@ impl Raft {
             confirmed += 1;
         }
         let mut answered = Vec::new();
-        while let Some((round, index, reader)) = leading.reads.waiting.front()
+        while let Some(leading) = self.leader_state_mut()
+            && let Some((round, index, reader)) = leading.reads.waiting.front()
             && *round <= confirmed
         {
             answered.push((*reader, *index));

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
+use super::progress::Progress;
 use super::state::Raft;
 use crate::{Hello, Member, Run};
 
@@ -41,6 +42,16 @@ impl Raft {
         });
         // Safety: the rollback is remembered in later terms, or the member could vote twice in one.
         is_certain && !mutant!(self.config, SuspicionEndsWithTerm)
+    }
+
+    /// Returns a leader's progress of another `voter`, if its replies count towards a quorum.
+    ///
+    /// Safety: a rolled-back voter may have forgotten entries and terms, so it neither commits an
+    /// entry nor confirms a read. Check quorum must agree, because a leader that can do neither
+    /// would otherwise stay in office and prevent a recovery.
+    pub(super) fn counted(&self, voter: &Member) -> Option<&Progress> {
+        let progress = self.progress_of(voter);
+        progress.filter(|it| !it.is_suspect || mutant!(self.config, RolledBackAckCounted))
     }
 
     /// Makes a leader distrust `member`, which has returned to a run that had ended.

@@ -45,20 +45,37 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
         contenders.retain(|it| it.rank != Rank::Learner);
     }
     contenders.sort_by_key(|it| (it.rank, !it.is_reachable));
-    let size = size(config, &contenders);
     let reachable = contenders.iter().filter(|it| it.is_reachable);
     let reachable: BTreeSet<Member> = reachable.map(|it| it.member).collect();
-    let mut target = assign_seats(contenders, size);
-    if !is_majority(target.iter(), |it| reachable.contains(it)) {
-        // An in-memory member cannot be kept from shutting down, even if the group would lose its
-        // quorum. If a voter is leaving, the target therefore shrinks to its reachable members. A
-        // durable group keeps its unreachable voters, because they store copies of the data.
-        if !has_leavers || config.storage == Storage::Durable {
+    let has_majority =
+        |target: &BTreeSet<Member>| is_majority(target.iter(), |it| reachable.contains(it));
+    let mut target = assign_seats(config, contenders.clone());
+    if !has_majority(&target) {
+        if !has_leavers {
             return None;
         }
+        // A durable group keeps its unreachable voters, because they store copies of the data.
+        if config.storage == Storage::Durable {
+            return Some(assign_seats(config, with_one_leaver(contenders))).filter(has_majority);
+        }
+        // An in-memory member cannot be kept from shutting down, even if the group would lose its
+        // quorum. The target therefore shrinks to its reachable members.
         target.retain(|it| reachable.contains(it));
     }
     (!target.is_empty()).then_some(target)
+}
+
+/// Ranks the reachable leavers as voters, except for the last of the sorted `contenders`.
+///
+/// Liveness: voters that can leave one after another would otherwise block each other.
+fn with_one_leaver(mut contenders: Vec<Contender>) -> Vec<Contender> {
+    for contender in contenders.iter_mut().rev().skip(1) {
+        if contender.rank == Rank::Leaving && contender.is_reachable {
+            contender.rank = Rank::Voter;
+        }
+    }
+    contenders.sort_by_key(|it| (it.rank, !it.is_reachable));
+    contenders
 }
 
 /// Fills the seats one at a time from `contenders`, which are sorted by rank.
@@ -66,7 +83,8 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
 /// Voters and learners are equally healthy. Among them, the next seat goes to a zone with the
 /// fewest seats, and only then to a member that is not on standby. Voters win the remaining ties,
 /// so the result is stable.
-fn assign_seats(mut contenders: Vec<Contender>, size: usize) -> BTreeSet<Member> {
+fn assign_seats(config: &Config, mut contenders: Vec<Contender>) -> BTreeSet<Member> {
+    let size = size(config, &contenders);
     let mut seats_of_zone: BTreeMap<Option<Zone>, usize> = BTreeMap::new();
     let mut seated = BTreeSet::new();
     while seated.len() < size {
@@ -218,6 +236,22 @@ mod tests {
                 let seated = seated(storage, contenders);
                 assert_eq!(seated.as_deref(), Some(expected), "{contenders}");
             }
+        }
+    }
+
+    #[test]
+    fn leavers_are_released_one_at_a_time_if_the_others_lack_a_majority() {
+        for (contenders, expected) in [
+            ("VfGGG", Some("VGG")),
+            ("VvGGG", Some("VGG")),
+            ("GGGGf", Some("GGG")),
+            ("VfGGg", Some("VGG")),
+            ("VffGG", Some("VfG")),
+            ("GGf", None),
+            ("VGG", Some("V")),
+        ] {
+            let seated = seated(Storage::Durable, contenders);
+            assert_eq!(seated.as_deref(), expected, "{contenders}");
         }
     }
 

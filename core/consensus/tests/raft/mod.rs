@@ -161,6 +161,7 @@ scripts! {
         a_stale_incarnation_does_not_remove_its_successor
         leave
         leave_while_another_voter_is_down
+        leave_of_three_while_another_voter_is_down
         leave_does_not_transfer_leadership_to_an_observer
         leave_does_not_wait_for_the_next_heartbeat
         leave_of_a_learner_of_a_lone_voter
@@ -322,7 +323,7 @@ scripts! {
         a_rolled_back_member_is_served
         a_rolled_back_member_votes_again_once_demoted
         a_rolled_back_store_is_not_counted
-        a_rolled_back_voter_keeps_a_leader_that_cannot_commit
+        a_rolled_back_voter_does_not_keep_a_leader_in_office
         a_rollback_is_detected_despite_a_higher_run_number
         a_store_rolled_back_to_an_earlier_boot
         the_leader_counts_itself_once_its_own_write_is_durable
