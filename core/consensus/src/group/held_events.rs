@@ -54,6 +54,7 @@ impl HeldEvents {
             | Event::TransferEnded(_)
             | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_)
+            | Event::RestoreFailed(_)
             | Event::Suspended(_)
             | Event::Differs(..)
             | Event::TicketsRequired(_)

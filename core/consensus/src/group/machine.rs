@@ -13,7 +13,7 @@ use super::stage::{Ending, Stage};
 use super::transfer::TransferRequest;
 use super::transitions::AbandonedGenerations;
 use crate::context::Context;
-use crate::member::{Exit, GroupMember};
+use crate::member::{Exit, GroupMember, Replacement};
 use crate::node::{LocalNode, report_deletions};
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
@@ -334,7 +334,9 @@ impl Machine for GroupMachine {
         let node = &self.node;
         let stage = &self.stage;
         let transfer = self.transfer.map(TransferRequest::deadline);
+        let restore = stage.replacement().and_then(Replacement::poll_timeout);
         let requests = earliest([
+            (restore, "repeated restore"),
             (node.reads.poll_timeout(), "reads"),
             (transfer, "transfer result"),
             (self.lifecycle.poll_timeout(), "departure"),

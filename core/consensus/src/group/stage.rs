@@ -62,6 +62,13 @@ impl Stage {
         }
     }
 
+    pub(super) fn replacement(&self) -> Option<&Replacement> {
+        match self {
+            Self::Replacing(replacement) => Some(replacement),
+            _ => None,
+        }
+    }
+
     /// Returns the member that describes the node's log, even if it no longer participates.
     pub(super) fn member(&self) -> Option<&GroupMember> {
         match self {

@@ -3,7 +3,8 @@
 //!
 //! Raft needs the state machine only to apply entries and to take snapshots. A passive member
 //! therefore behaves like a member whose application is indefinitely slow. To compact its log, it
-//! *refreshes* its snapshot: it installs that of another member, although it has the entries.
+//! *refreshes* its snapshot: it installs that of another member, although it has the entries. Any
+//! member does the same if the snapshot that it has installed is corrupt.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;

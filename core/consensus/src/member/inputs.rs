@@ -107,7 +107,7 @@ impl GroupMember {
     fn sources_changed(&mut self, now: Instant, node: &LocalNode) {
         let sources = match self.downloads.catch_up() {
             Some(_) => self.sources(node),
-            None if node.ctx.is_passive => self.refresh_sources(node),
+            None if self.refreshes(&node.ctx) => self.refresh_sources(node),
             None => return,
         };
         self.downloads

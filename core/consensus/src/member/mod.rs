@@ -415,6 +415,7 @@ impl GroupMember {
             ),
             (node.search.poll_timeout(), "generation search"),
             (self.voter_wait.poll_timeout(now), "minimum of voters"),
+            (self.applier.poll_timeout(), "repeated restore"),
             (self.tick_due_at(now, node), "timer of the state machine"),
             self.downloads.poll_timeout(|| self.wants_snapshot(ctx)),
             match self.switch.download() {

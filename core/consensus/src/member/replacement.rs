@@ -26,11 +26,13 @@ use crate::events::SyncPoint;
 use crate::generations::{DownloadedSwitch, GenerationConfirmation, SwitchReason};
 use crate::node::LocalNode;
 use crate::raft::{Log, Raft};
-use crate::replica::{Capture, FinishedWork, RecoveryStart, Replica, StateOutcome, StateWork};
+use crate::replica::{
+    Capture, FinishedWork, RESTORE_PAUSE, RecoveryStart, Replica, StateOutcome, StateWork,
+};
 use crate::snapshots::{may_replace_snapshot, stage_snapshot};
 use crate::{
-    Ancestor, Discarded, Entry, Event, Index, ReadError, Recovery, Snapshot, StopReason, Term,
-    Version,
+    Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot,
+    StopReason, StorageError, Term, Version,
 };
 
 /// The state that replaces the member's.
@@ -46,7 +48,7 @@ enum ReplacementStage {
     Waiting,
     /// A job holds the state for this replacement.
     Running,
-    /// The backups of the old state are being written.
+    /// The new state is restored once the backups of the old one are durable.
     BackUp(Box<Replica>),
     /// The snapshot is written once its events are durable.
     Persist(SyncPoint, Arc<Snapshot>, Box<Replica>),
@@ -67,6 +69,8 @@ pub(crate) struct Replacement {
     stage: ReplacementStage,
     /// The captured state, if the application must be told about it.
     captured: Option<Vec<Bytes>>,
+    /// The time at which a restore is repeated after a read error.
+    retry_at: Option<Instant>,
 }
 
 impl Replacement {
@@ -80,12 +84,18 @@ impl Replacement {
             goal,
             stage: ReplacementStage::Waiting,
             captured: None,
+            retry_at: None,
         }
     }
 
     /// Returns the member that has left, which still describes the node's log and status.
     pub(crate) fn former(&self) -> &GroupMember {
         &self.former
+    }
+
+    /// Returns when a failed restore is repeated.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.retry_at.or(self.former.applier.poll_timeout())
     }
 
     /// Lends the state to the next job, if no job holds it. Returns whether it did.
@@ -97,7 +107,11 @@ impl Replacement {
         if self.former.applier.start_restore(now, ctx) {
             return Ok(true);
         }
-        if !matches!(self.stage, ReplacementStage::Waiting) || self.former.replica().is_lent() {
+        // The node has left the members from which it could download that snapshot again.
+        if let Some(damage) = self.former.applier.damage() {
+            return Err(StopReason::Storage(damage.clone()));
+        }
+        if !matches!(self.stage, ReplacementStage::Waiting) || !self.former.applier.has_state() {
             return Ok(false);
         }
         let work = self.first_work(ctx)?;
@@ -163,6 +177,7 @@ impl Replacement {
     /// state includes entries that are not committed.
     pub(crate) fn stage_finished(
         &mut self,
+        now: Instant,
         node: &mut LocalNode,
         FinishedWork {
             mut replica,
@@ -191,6 +206,15 @@ impl Replacement {
             }
             StateOutcome::Captured { .. } => {
                 failure("the local state cannot be backed up before another generation replaces it")
+            }
+            StateOutcome::Restored(
+                _,
+                Err(InstallError::Storage(error @ StorageError::Disk { .. })),
+            ) => {
+                node.ctx.event(Event::RestoreFailed(error));
+                self.retry_at = Some(now + RESTORE_PAUSE);
+                self.stage = ReplacementStage::BackUp(replica);
+                return Ok(None);
             }
             StateOutcome::Restored(snapshot, result) => {
                 result.map(|()| snapshot).map_err(StopReason::from)
@@ -224,8 +248,11 @@ impl Replacement {
         now: Instant,
         node: &mut LocalNode,
     ) -> Option<(Box<GroupMember>, Result<(), StopReason>)> {
+        self.retry_at.take_if(|at| *at <= now);
         match std::mem::replace(&mut self.stage, ReplacementStage::Running) {
-            ReplacementStage::BackUp(replica) if node.ctx.has_backups() => {
+            ReplacementStage::BackUp(replica)
+                if node.ctx.has_backups() && self.retry_at.is_none() =>
+            {
                 let work = match &self.goal {
                     Goal::Switch(switch) => StateWork::Restore(switch.downloaded.snapshot.clone()),
                     Goal::Recover(start) => StateWork::Recover(start.clone()),

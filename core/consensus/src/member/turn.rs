@@ -16,8 +16,8 @@ use crate::snapshots::{
     CatchUp, CatchUpOutput, EventFetch, Gap, download_buffer_len, may_replace_snapshot,
 };
 use crate::{
-    Ancestor, DiskLevel, Event, Genesis, Index, Job, LIMIT_MIN, Member, Payload, Position,
-    Retention, Snapshot, StopReason,
+    Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Job, LIMIT_MIN, Member, Payload,
+    Position, Retention, Snapshot, StopReason,
 };
 
 impl GroupMember {
@@ -259,11 +259,11 @@ impl GroupMember {
         ctx.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
     }
 
-    /// Returns whether this member is passive, and needs another member's snapshot to compact its
-    /// log or to replace a damaged one.
+    /// Returns whether this member needs another member's snapshot, although it has the entries.
+    /// The snapshot replaces a damaged one, or lets a passive member compact its log.
     pub(super) fn wants_snapshot(&self, ctx: &Context) -> bool {
         if !ctx.is_passive || self.applier.unrestored().is_some() {
-            return false;
+            return self.applier.damage().is_some();
         }
         let commit = self.raft.commit();
         let is_repairing = self.snapshots.is_repairing();
@@ -273,6 +273,12 @@ impl GroupMember {
         (is_repairing || self.applier.is_backlogged(ctx) || has_grown)
             && (is_repairing || ctx.members().any(|(_, peer)| !peer.is_standby))
             && ctx.limits.disk.level != DiskLevel::Exhausted
+    }
+
+    /// Returns whether this member installs snapshots at or below its commit index, because it
+    /// cannot take one itself.
+    pub(super) const fn refreshes(&self, ctx: &Context) -> bool {
+        ctx.is_passive || self.applier.damage().is_some()
     }
 
     /// Returns the members that may have a newer snapshot. A passive member never takes one.
@@ -287,7 +293,7 @@ impl GroupMember {
 
     fn start_refresh(&mut self, now: Instant, node: &LocalNode) {
         // A damaged snapshot can be replaced by another member's snapshot at the same index.
-        let stored = self.replica().applied().index.0;
+        let stored = self.applied().index.0;
         let have = Index(stored.saturating_sub(self.snapshots.is_repairing().into()));
         let gap = Gap {
             generation: self.generation,
@@ -360,7 +366,9 @@ impl GroupMember {
                         .hold(PendingSnapshot::Install(downloaded, synced));
                 }
             }
-            PendingSnapshot::Switch(switch) if has_events && self.applier.has_state() => {
+            PendingSnapshot::Switch(switch)
+                if has_events && (self.applier.has_state() || self.applier.damage().is_some()) =>
+            {
                 return Err(Exit::Replace(Goal::Switch(switch)));
             }
             PendingSnapshot::Switch(_) => self.downloads.hold(pending),
@@ -376,7 +384,7 @@ impl GroupMember {
         let has_failed = |fetch: &EventFetch| fetch.is_exhausted() || fetch.is_stalled();
         let lacks_events = node.events.pending_fetch().is_some_and(has_failed)
             && !mutant!(ctx.config, PassiveCompactsWithoutEvents);
-        let is_refresh = ctx.is_passive && self.snapshots.should_save(index) && !lacks_events;
+        let is_refresh = self.refreshes(ctx) && self.snapshots.should_save(index) && !lacks_events;
         // An older snapshot would undo entries that are already committed locally.
         let is_newer = index > self.raft.commit() || mutant!(ctx.config, SnapshotOverNewerLog);
         // After its promise, the member must not accept further entries of this generation.
@@ -406,7 +414,7 @@ impl GroupMember {
         let ctx = &mut node.ctx;
         let snapshot = Arc::clone(&downloaded.snapshot);
         // A passive member compacts its log only once the snapshot is durable.
-        let is_refresh = ctx.is_passive && downloaded.position().index <= self.raft.commit();
+        let is_refresh = self.refreshes(ctx) && downloaded.position().index <= self.raft.commit();
         let keeps_log = is_refresh || self.raft.install(ctx, now, &snapshot.manifest);
         self.snapshots
             .save_download(now, ctx, &snapshot, !keeps_log);
@@ -523,6 +531,14 @@ impl GroupMember {
                         .applied(now, self.generation, applied);
                 }
                 self.finish_applying(now, node, true)
+            }
+            StateOutcome::Restored(snapshot, Err(InstallError::Storage(error))) => {
+                self.applier
+                    .read_failed(now, &mut node.ctx, &snapshot, error);
+                if self.applier.damage().is_some() {
+                    self.snapshots.record_damage(&node.ctx);
+                }
+                Ok(())
             }
             StateOutcome::Restored(snapshot, result) => {
                 result?;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use super::apply::{Applied, Replica};
 use super::conflict_state::ConflictState;
@@ -13,7 +13,10 @@ use super::jobs::StateWork;
 use super::snapshot::DownloadedSnapshot;
 use crate::context::{Context, JobPurpose};
 use crate::raft::{Log, Raft};
-use crate::{Config, Difference, Entry, Index, LogTime, Payload, RestoreStep, Rules, Snapshot};
+use crate::{
+    Config, Difference, Entry, Event, Index, LogTime, Payload, RestoreStep, Rules, Snapshot,
+    StorageError,
+};
 
 /// If the unapplied entries exceed this multiple of [`Config::inline_bytes_max`], they are applied
 /// by a job even without [`Config::blocking_apply`]. Such a backlog occurs after a restart or a
@@ -26,6 +29,17 @@ const BACKLOG_MAX: u64 = 128 << 20;
 
 /// The size in bytes at which a job takes no further entries.
 const JOB_BYTES: u64 = 8 << 20;
+
+/// The pause before a snapshot is restored again after a read error.
+pub(crate) const RESTORE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The reason why an installed snapshot is not being restored.
+enum RestoreDelay {
+    /// A read has failed. The restore is repeated at this time.
+    Until(Instant),
+    /// A chunk is corrupt, so the member needs another copy of the snapshot.
+    Corrupt(StorageError),
+}
 
 /// A summary of a member's applied entries, or of an installed snapshot that is newer. The
 /// member must know of a seal in the compacted entries before it could lead.
@@ -52,6 +66,7 @@ pub(crate) struct Applier {
     replica: Replica,
     /// The installed snapshot from which the state has not been restored yet.
     unrestored: Option<DownloadedSnapshot>,
+    restore_delay: Option<RestoreDelay>,
     /// A committed index, and the total size of the log up to it.
     counted: (Index, u64),
     /// The size in bytes of the committed entries that are not applied.
@@ -70,6 +85,7 @@ impl Applier {
         Self {
             replica,
             unrestored: None,
+            restore_delay: None,
             counted: (Index::ZERO, 0),
             backlog: 0,
             restored_len: snapshot.map_or(0, Snapshot::len_bytes),
@@ -218,6 +234,41 @@ impl Applier {
     /// Records that the log now continues from `installed`, which the next job restores.
     pub(crate) fn install(&mut self, installed: DownloadedSnapshot) {
         self.unrestored = Some(installed);
+        self.restore_delay = None;
+    }
+
+    /// Records that a job could not read `snapshot`, which has left the state unchanged.
+    pub(crate) fn read_failed(
+        &mut self,
+        now: Instant,
+        ctx: &mut Context,
+        snapshot: &Arc<Snapshot>,
+        error: StorageError,
+    ) {
+        ctx.event(Event::RestoreFailed(error.clone()));
+        let installed = self.unrestored.as_ref();
+        if installed.is_some_and(|it| Arc::ptr_eq(&it.snapshot, snapshot)) {
+            self.restore_delay = Some(match error {
+                StorageError::Corrupt { .. } => RestoreDelay::Corrupt(error),
+                _ => RestoreDelay::Until(now + RESTORE_PAUSE),
+            });
+        }
+    }
+
+    /// Returns the damage of the installed snapshot, if it cannot be restored.
+    pub(crate) const fn damage(&self) -> Option<&StorageError> {
+        match &self.restore_delay {
+            Some(RestoreDelay::Corrupt(error)) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns when a failed restore is repeated.
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        match self.restore_delay {
+            Some(RestoreDelay::Until(at)) => Some(at),
+            _ => None,
+        }
     }
 
     /// Records that a job has restored `snapshot`. A newer one may have been installed since.
@@ -231,7 +282,10 @@ impl Applier {
 
     /// Lends the state to a job that restores the installed snapshot. Returns whether it did.
     pub(crate) fn start_restore(&mut self, now: Instant, ctx: &mut Context) -> bool {
-        let Some(installed) = self.unrestored.as_ref().filter(|_| !self.replica.is_lent()) else {
+        self.restore_delay
+            .take_if(|delay| matches!(delay, RestoreDelay::Until(at) if *at <= now));
+        let may_start = !self.replica.is_lent() && self.restore_delay.is_none();
+        let Some(installed) = self.unrestored.as_ref().filter(|_| may_start) else {
             return false;
         };
         self.lend(now, ctx, StateWork::Restore(installed.snapshot.clone()));

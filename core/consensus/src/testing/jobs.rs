@@ -1,10 +1,11 @@
 //! Runs the jobs of a node, and checks the rules for its events and backups.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 
 use super::events::each_event;
 use super::{Harness, Input, Node, StorageError, Write};
@@ -76,9 +77,12 @@ impl EventLedger {
     }
 }
 
+/// The error with which the next read of one of a node's downloaded chunks fails.
+pub(super) type ChunkFault = Arc<Mutex<Option<StorageError>>>;
+
 /// A downloaded chunk that the simulated store has written.
 #[derive(Debug)]
-struct DownloadedChunk(Bytes);
+struct DownloadedChunk(Bytes, ChunkFault);
 
 impl ChunkHandle for DownloadedChunk {
     fn len_bytes(&self) -> u64 {
@@ -86,7 +90,8 @@ impl ChunkHandle for DownloadedChunk {
     }
 
     fn read(&self) -> Result<Bytes, StorageError> {
-        Ok(self.0.clone())
+        let fault = self.1.lock().ignore_poison().take();
+        fault.map_or_else(|| Ok(self.0.clone()), Err)
     }
 }
 
@@ -107,7 +112,8 @@ impl Harness {
             Job::WriteDownload(mut part) => {
                 for (_, chunk) in &mut part.chunks {
                     let bytes = chunk.read().expect("simulated chunks can be read");
-                    *chunk = Chunk::Stored(Arc::new(DownloadedChunk(bytes)));
+                    *chunk =
+                        Chunk::Stored(Arc::new(DownloadedChunk(bytes, node.chunk_fault.clone())));
                 }
                 JobResult::DownloadWritten(part)
             }
@@ -144,6 +150,11 @@ impl Harness {
         };
         node.jobs.remove(&id);
         Some(Input::JobFinished(id, result))
+    }
+
+    /// Makes the next read of a chunk that `peer` has downloaded fail with `error`.
+    pub fn fail_chunk(&mut self, peer: &PeerId, error: StorageError) {
+        *self.node_mut(peer).chunk_fault.lock().ignore_poison() = Some(error);
     }
 
     /// Damages the stored event at `offset`. Returns the input with which a reader on the node

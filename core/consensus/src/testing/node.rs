@@ -83,6 +83,7 @@ pub struct Node {
     pub(super) jobs: BTreeMap<JobId, Job>,
     /// The header of the snapshot that the node is writing.
     pub(super) staged: Option<SnapshotHeader>,
+    pub(super) chunk_fault: super::jobs::ChunkFault,
     /// The status after the last step.
     pub seen: LastStatus,
     /// If set, the node has left the group, and this responder handles its messages.

@@ -128,6 +128,7 @@ impl Interpreter {
             }
             "stall" | "unstall" | "persist" | "failwrite" => self.disk(name, &words),
             "defer" | "finish" | "failjob" | "failafter" => self.jobs(name, &words),
+            "failchunk" => self.fail_chunk(&words),
             "damage" | "lose" | "events" => self.events(name, &words),
             "corrupt" | "space" | "damaged" => self.storage(name, &words),
             "settle" => {

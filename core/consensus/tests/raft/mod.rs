@@ -16,6 +16,7 @@
 //! | `finish KIND NODES` | Runs the deferred jobs |
 //! | `failjob KIND NODES` | Fails the oldest deferred job |
 //! | `failafter KIND NODES` | Runs the oldest deferred job, and fails the disk in that step |
+//! | `failchunk NODE KIND` | Fails the next read of a downloaded chunk |
 //! | `damage NODE OFFSET [unnoticed]` | Damages a stored event |
 //! | `lose NODE OFFSET` | Declares an event lost |
 //! | `events NODES` | Prints the intact events |
@@ -130,6 +131,8 @@ scripts! {
         a_recovering_member_ignores_its_old_generation
         a_restore_reports_its_calls_before_the_member_stops
         a_switch_waits_for_its_backup
+        a_switch_repeats_a_restore_after_a_read_error
+        an_unreadable_snapshot_is_read_or_downloaded_again
     }
     membership {
         voters_spread_over_the_zones

@@ -431,6 +431,7 @@ impl Names {
             }
             Event::Committed(index) => format!("commits {index}"),
             Event::Restored(index) => format!("restores {index}"),
+            Event::RestoreFailed(error) => format!("cannot restore: {error:?}"),
             Event::LeaveRefused(reason) => format!("cannot leave: {reason:?}"),
             Event::TransferEnded(result) => match result {
                 Ok(leader) => format!("has transferred to {}", name(node_of(leader))),

@@ -85,6 +85,7 @@ impl GroupEvent {
             consensus::Event::Differs(peer, difference) => Self::Incompatible(peer, difference),
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
+            | consensus::Event::RestoreFailed(_)
             | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
             | consensus::Event::TicketsRequired(_)

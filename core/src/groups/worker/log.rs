@@ -165,6 +165,9 @@ impl GroupLog {
         let group = &self.group;
         match event {
             Event::Restored(index) => tracing::info!(%group, %index, "snapshot installed"),
+            Event::RestoreFailed(error) => {
+                warn_limited!(tasks, %group, %error, "failed to install a snapshot; retrying");
+            }
             Event::Suspended(damage) => {
                 tracing::error!(
                     %group,

@@ -384,6 +384,9 @@ pub enum Event {
     /// A snapshot was installed, which advanced the state to this index without applying the
     /// entries in between.
     Restored(Index),
+    /// A downloaded snapshot could not be read. The member reads it again, or downloads it again if
+    /// it is corrupt.
+    RestoreFailed(StorageError),
     /// The member has become a voter (`true`) or a learner (`false`).
     Voting(bool),
     /// A requested leadership transfer has elected this peer, or has failed.

@@ -113,6 +113,25 @@ impl Interpreter {
         self.input(node, [input])
     }
 
+    /// `failchunk NODE once|corrupt` fails the next read of a downloaded chunk.
+    pub(super) fn fail_chunk(&mut self, words: &[&str]) -> CommandResult {
+        let [node, kind] = words else {
+            return Err("failchunk requires a node, and `once` or `corrupt`".to_owned());
+        };
+        let error = match *kind {
+            "once" => StorageError::Disk {
+                operation: "reading",
+                cause: "scripted".to_owned(),
+            },
+            _ => StorageError::Corrupt {
+                subject: "a chunk".to_owned(),
+                detail: "scripted".to_owned(),
+            },
+        };
+        self.cluster.harness.fail_chunk(&peer(number(node)?), error);
+        Ok(())
+    }
+
     /// `damage NODE OFFSET` damages a stored event, and a reader on the node notices that unless
     /// `unnoticed` follows. `lose NODE OFFSET` declares an event lost. `events NODES` shows the
     /// intact events.

@@ -1,4 +1,4 @@
-//! Groups whose disks are full.
+//! Groups whose disks are full, or fail during a download.
 
 use std::cell::Cell;
 
@@ -227,6 +227,34 @@ fn the_writers_of_all_voters_share_a_small_volume() {
         };
         try_join_all((0..90).map(|writer| write(writer % 3))).await?;
         assert!(written.iter().all(|it| it.get() > 100), "{written:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_member_installs_a_snapshot_after_brief_read_errors() {
+    run(3, async |cluster| {
+        let [a, _b, _c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        cluster.control().crash("c");
+        // The small volumes make the other members compact their logs.
+        resize(cluster, &["a", "b"], 32);
+        for number in 0..90 {
+            a.insert(number % 30, "x".repeat(100_000)).await?;
+        }
+        cluster.reboot(&["c"]).await;
+        let builder = Map::<u64, String>::builder(&cluster.node("c"), "map");
+        let c = builder.with_config(durable()).writer().await?;
+        let disk = cluster.control().disk("c");
+        while !disk.files().keys().any(|name| name.contains("snapshot-")) {
+            sleep(SECOND / 1_000).await;
+        }
+        disk.set_faults(DiskFaults::default().with_read_error_ppm(1_000_000));
+        sleep(3 * SECOND).await;
+        assert!(disk.failures() > 0 && c.is_empty());
+        disk.set_faults(DiskFaults::default());
+        c.insert(30, String::new()).await?;
+        assert_eq!(c.len(), 31);
         Ok(())
     });
 }
