@@ -268,20 +268,20 @@ impl GroupStore {
         self.write_queue.read(Some(group), read)
     }
 
-    /// Queues a call of [`StorageEngine::write_download`]. The result is `None` if the store has
-    /// failed.
+    /// Queues a call of [`StorageEngine::write_download`]. Only [`StorageError::Disk`] is retried,
+    /// because a download must return its space if the disk is full.
     pub(crate) fn write_download(
         &self,
         part: DownloadPart,
-    ) -> impl Future<Output = Option<DownloadPart>> + use<> {
+    ) -> impl Future<Output = Result<DownloadPart, StorageError>> + use<> {
         let (reply, written) = oneshot::channel();
         self.request(StoreRequest::Run(StoreJob::Download {
             group: self.group,
             number: self.number,
-            part,
+            part: Ok(part),
             reply,
         }));
-        async { written.await.ok()?.ok() }
+        async { written.await.unwrap_or(Err(StorageError::Closed)) }
     }
 
     /// Queues a call of [`StorageEngine::set_descriptor`].

@@ -60,7 +60,7 @@ pub(super) enum StoreJob {
     Download {
         group: GroupId,
         number: u64,
-        part: DownloadPart,
+        part: Result<DownloadPart, StorageError>,
         reply: JobReply<DownloadPart>,
     },
     /// Executes a write, which is moved out of the job.
@@ -115,8 +115,14 @@ impl Round {
         Box::new(move || {
             let result = self.execute();
             let mut limits = self.storage.limits();
-            // A quota can be exceeded although the volume has space.
-            if matches!(result, Err(StorageError::Full { .. })) {
+            if let Err(error @ StorageError::Full { .. }) = &result {
+                // Liveness: the groups abandon their downloads, whose files must not stay in use.
+                for job in &mut self.jobs {
+                    if let StoreJob::Download { part, .. } = job {
+                        *part = Err(error.clone());
+                    }
+                }
+                // A quota can be exceeded although the volume has space.
                 limits = DiskLimits {
                     level: DiskLevel::Exhausted,
                     free: 0,
@@ -144,16 +150,15 @@ impl Round {
                 _ if writer.is_some_and(|number| self.failed.contains_key(&number)) => {}
                 StoreJob::Load { group, found, .. } => **found = storage.load(group),
                 StoreJob::Read { read, .. } => read.run(storage),
-                StoreJob::Download {
-                    group,
-                    number,
-                    part,
-                    ..
-                } => match storage.write_download(group, part) {
-                    Err(error) if is_transient(&error) => return Err(error),
-                    Err(error) => drop(self.failed.insert(*number, error)),
-                    Ok(()) => {}
-                },
+                StoreJob::Download { group, part, .. } => {
+                    if let Ok(chunks) = part {
+                        match storage.write_download(group, chunks) {
+                            Err(error @ StorageError::Disk { .. }) => return Err(error),
+                            Err(error) => *part = Err(error),
+                            Ok(()) => {}
+                        }
+                    }
+                }
                 StoreJob::Write {
                     group,
                     number,

@@ -455,7 +455,7 @@ impl WriteQueueState {
                     reply,
                     ..
                 } => {
-                    let written = failed.get(&number).cloned().map_or(Ok(part), Err);
+                    let written = failed.get(&number).cloned().map_or(part, Err);
                     self.reply_with(reply, result.clone().and(written));
                 }
                 StoreJob::Write { number, id, .. } => drop(durable.insert(number, id)),

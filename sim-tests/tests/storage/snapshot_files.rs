@@ -1,14 +1,18 @@
 //! Snapshots in their own files, and the cost of a restart.
 
+use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_consensus::{Chunk, DownloadPart, StorageEngine, StorageError, Write};
 use smalti_core::Wal;
 use smalti_core::runtime::Disk;
+use smalti_sim::disk::DiskFaults;
 
 use crate::storage::buggy_disk::StoreBug;
 use crate::storage::crashes::StoreRun;
 use crate::storage::script::Change;
-use crate::storage::writes::{CHUNK_LEN, chunk, group, position, save, snapshot, with_log, write};
+use crate::storage::writes::{
+    CHUNK_LEN, append, chunk, group, position, save, snapshot, with_log, write,
+};
 use crate::storage::{names, open, open_on, read};
 
 /// Writes `chunk` to the download of the snapshot at `index`, and returns its handle.
@@ -193,4 +197,35 @@ fn a_restart_after_a_kill_neither_loads_the_snapshot_nor_rewrites_the_log() {
         .chunks;
     assert_eq!(chunks.iter().filter_map(Chunk::in_memory).count(), 1);
     assert_eq!(chunks[99].read(), Ok(chunk(60, 99)));
+}
+
+#[test]
+fn a_download_that_meets_a_full_disk_is_removed_without_a_commit() {
+    let (mut run, mut store) = with_log(0, 9, 100);
+    let _first = download(&mut store, 12, chunk(12, 1).into()).unwrap();
+    leave_no_space(&run);
+    let failed = download(&mut store, 12, chunk(12, 2).into());
+    assert!(
+        matches!(failed, Err(StorageError::Full { .. })),
+        "{failed:?}"
+    );
+    assert_eq!(snapshot_files(&run), [""; 0]);
+    run.sync(&mut store).unwrap();
+}
+
+#[test]
+fn an_abandoned_download_makes_room_for_a_commit_that_has_failed() {
+    let (mut run, mut store) = with_log(0, 9, 100);
+    let large = Bytes::from(vec![1; 1 << 20]);
+    let handle = download(&mut store, 12, large.into()).unwrap();
+    leave_no_space(&run);
+    append(&mut run, &mut store, "a", 10, 500_000).unwrap_err();
+    drop(handle);
+    run.sync(&mut store).unwrap();
+}
+
+fn leave_no_space(run: &StoreRun) {
+    let used: u64 = run.disk.files().values().sum();
+    run.disk
+        .set_faults(DiskFaults::default().with_capacity_bytes(used));
 }

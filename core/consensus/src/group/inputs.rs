@@ -275,6 +275,8 @@ impl GroupMachine {
                 member.raft_mut().review_soon();
             });
         }
+        // A download that resumes must do so before the turn collects its requests and its result.
+        self.with_member(|member, node| member.limit_downloads(now, &node.ctx));
     }
 
     // ---- Connections ----
@@ -538,6 +540,9 @@ impl GroupMachine {
             }
             (JobPurpose::WriteDownload, JobResult::DownloadWritten(part)) => {
                 self.with_member(|member, _| member.on_download_written(now, &part));
+            }
+            (JobPurpose::WriteDownload, JobResult::DownloadFailed(error)) => {
+                self.with_member(|member, _| member.on_download_failed(now, &error));
             }
             (JobPurpose::WriteBackup, JobResult::BackupWritten) => {}
             (JobPurpose::WriteEvents, JobResult::EventsWritten(written)) => {

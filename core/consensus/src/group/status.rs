@@ -86,6 +86,9 @@ impl GroupMachine {
         if let Some(member) = stage.member() {
             member.describe(node, &mut status);
         }
+        if let Some(replacement) = stage.replacement() {
+            replacement.describe(ctx, &mut status);
+        }
         if ending.is_some() {
             status.role = Role::Stopped;
             status.leader = None;

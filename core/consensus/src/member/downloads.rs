@@ -89,6 +89,20 @@ impl Downloads {
         }
     }
 
+    /// Returns the index of the snapshot that requires a turn. A snapshot whose events or backups
+    /// are not complete yet must not keep the other groups waiting.
+    pub(super) fn saving(&self, ctx: &Context) -> Option<Index> {
+        match &self.current {
+            Download::CatchUp(download) | Download::Refresh(download) => download.saving(),
+            Download::Pending(PendingSnapshot::Install(downloaded, Some(_)))
+                if ctx.disk.is_persistent() && ctx.has_backups() =>
+            {
+                Some(downloaded.position().index)
+            }
+            Download::Idle | Download::Pending(_) => None,
+        }
+    }
+
     /// Updates the members from which the catch-up or the refresh fetches.
     pub(super) fn sources_changed(
         &mut self,

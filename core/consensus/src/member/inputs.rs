@@ -16,7 +16,7 @@ use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
 use crate::{
     Append, ClockReport, DownloadPart, Envelope, ForceReason, Generation, Hello, Index, Member,
-    Merge, Message, Payload, Position, ReplicaDigest, StopReason,
+    Merge, Message, Payload, Position, ReplicaDigest, StopReason, StorageError,
 };
 
 impl GroupMember {
@@ -148,6 +148,12 @@ impl GroupMember {
     pub(crate) fn on_download_written(&mut self, now: Instant, part: &DownloadPart) {
         for download in self.active_downloads() {
             download.part_written(now, part);
+        }
+    }
+
+    pub(crate) fn on_download_failed(&mut self, now: Instant, error: &StorageError) {
+        for download in self.active_downloads() {
+            download.write_failed(now, error);
         }
     }
 

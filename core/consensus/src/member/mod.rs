@@ -293,7 +293,10 @@ impl GroupMember {
         status.commit = self.raft.commit();
         status.download_percent = downloads.clone().find_map(CatchUp::download_percent);
         status.oversized_download = downloads.filter_map(CatchUp::oversized_len).max();
-        status.saving = self.snapshots.saving();
+        // The member's own snapshot comes first, because it may free the space for a download.
+        status.saving = (self.snapshots.saving())
+            .or_else(|| self.downloads.saving(&node.ctx))
+            .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();

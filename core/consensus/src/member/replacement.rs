@@ -29,9 +29,9 @@ use crate::raft::{Log, Raft};
 use crate::replica::{
     Capture, FinishedWork, RESTORE_PAUSE, RecoveryStart, Replica, StateOutcome, StateWork,
 };
-use crate::snapshots::{may_replace_snapshot, stage_snapshot};
+use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
 use crate::{
-    Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot,
+    Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot, Status,
     StopReason, StorageError, Term, Version,
 };
 
@@ -50,7 +50,7 @@ enum ReplacementStage {
     Running,
     /// The new state is restored once the backups of the old one are durable.
     BackUp(Box<Replica>),
-    /// The snapshot is written once its events are durable.
+    /// The snapshot is written once its events are durable, and it has the turn and the space.
     Persist(SyncPoint, Arc<Snapshot>, Box<Replica>),
 }
 
@@ -91,6 +91,22 @@ impl Replacement {
     /// Returns the member that has left, which still describes the node's log and status.
     pub(crate) fn former(&self) -> &GroupMember {
         &self.former
+    }
+
+    /// Replaces the needs of the former member's snapshots in `status` with those of the new state.
+    pub(crate) fn describe(&self, ctx: &Context, status: &mut Status<'_>) {
+        status.saving = None;
+        status.oversized_download = None;
+        if let ReplacementStage::Persist(_, snapshot, _) = &self.stage
+            && ctx.disk.is_persistent()
+        {
+            if can_store(ctx, snapshot) {
+                status.saving = Some(snapshot.manifest.position.index);
+            } else {
+                status.oversized_download = Some(snapshot.manifest.len);
+                status.flags.is_left_behind = true;
+            }
+        }
     }
 
     /// Returns when a failed restore is repeated.
@@ -262,7 +278,9 @@ impl Replacement {
                 node.ctx.start_job(JobPurpose::ReplaceState, job);
             }
             ReplacementStage::Persist(point, snapshot, replica)
-                if may_replace_snapshot(&node.ctx, node.events.tracker(), point) =>
+                if may_replace_snapshot(&node.ctx, node.events.tracker(), point)
+                    && can_store(&node.ctx, &snapshot)
+                    && SnapshotTurn::of(&node.ctx).permits(snapshot.manifest.position.index) =>
             {
                 let mut member = self.enter(now, node, &snapshot, *replica);
                 let result = member.record_events(node);

@@ -13,7 +13,8 @@ use crate::generations::RecoveryDecision;
 use crate::node::{LocalNode, record_deletions};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
-    CatchUp, CatchUpOutput, EventFetch, Gap, download_buffer_len, may_replace_snapshot,
+    CatchUp, CatchUpOutput, EventFetch, Gap, SnapshotTurn, can_store, download_buffer_len,
+    may_replace_snapshot,
 };
 use crate::{
     Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Job, LIMIT_MIN, Member, Payload,
@@ -228,18 +229,20 @@ impl GroupMember {
         if let Some(snapshot) = self.downloads.poll_refresh(&mut node.ctx) {
             self.begin_install(now, node, snapshot)?;
         }
-        if self.active_downloads().next().is_some()
-            && !mutant!(node.ctx.config, DownloadSpaceUnchecked)
-        {
-            let room = self
-                .snapshots
-                .download_room(&node.ctx, &self.raft, &self.applier);
-            self.active_downloads()
-                .for_each(|download| download.set_room(now, room));
-        }
+        self.limit_downloads(now, &node.ctx);
         self.write_download(&mut node.ctx);
         self.downloads.send_requests(&mut node.ctx);
         Ok(())
+    }
+
+    /// Passes the free space and the turn to the downloads.
+    pub(crate) fn limit_downloads(&mut self, now: Instant, ctx: &Context) {
+        if self.active_downloads().next().is_some() && !mutant!(ctx.config, DownloadSpaceUnchecked)
+        {
+            let room = self.snapshots.download_room(ctx, &self.raft, &self.applier);
+            self.active_downloads()
+                .for_each(|download| download.set_room(now, room));
+        }
     }
 
     /// Returns the download in this generation, and that of a switch.
@@ -345,7 +348,9 @@ impl GroupMember {
     ) -> Result<(), Exit> {
         node.fetch_events(now, self.raft.leader());
         let is_wanted = match &pending {
-            PendingSnapshot::Install(it, _) => self.wants_install(node, it.position().index),
+            PendingSnapshot::Install(it, _) => {
+                self.wants_install(node, it.position().index) && can_store(&node.ctx, &it.snapshot)
+            }
             PendingSnapshot::Switch(it) => {
                 it.target.is_valid(&scope!(self, now, node), &self.recovery)
             }
@@ -359,7 +364,9 @@ impl GroupMember {
             PendingSnapshot::Install(downloaded, synced) => {
                 let events = node.events.tracker_mut();
                 let synced = synced.or_else(|| has_events.then(|| events.request_sync()));
-                if synced.is_some_and(|point| may_replace_snapshot(&node.ctx, events, point)) {
+                if synced.is_some_and(|point| may_replace_snapshot(&node.ctx, events, point))
+                    && SnapshotTurn::of(&node.ctx).permits(downloaded.position().index)
+                {
                     self.install(now, node, *downloaded);
                 } else {
                     self.downloads

@@ -22,8 +22,8 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::cache::SnapshotCache;
-use super::download::DownloadRoom;
 use super::encode::{Destination, EncodedPart, Encoding, SnapshotEncoder};
+use super::room::{DownloadRoom, SnapshotTurn};
 use super::writer::{SnapshotWriter, stage_snapshot};
 use crate::context::{Context, JobPurpose};
 use crate::events::{EventTracker, SyncPoint};
@@ -265,8 +265,6 @@ impl SnapshotServer {
     }
 
     /// Requests a turn for the current snapshot, and returns whether its encoding must wait.
-    ///
-    /// Liveness: the headroom suffices for one snapshot. Several could all fail to complete.
     fn awaits_turn(&mut self, ctx: &Context, events: &EventTracker) -> bool {
         // A snapshot that cannot be published yet must not keep the other groups waiting.
         let can_publish = ctx.has_backups() && !events.is_replaying();
@@ -275,12 +273,9 @@ impl SnapshotServer {
             .writer
             .completing()
             .or(encoding.filter(|_| can_publish));
-        // All groups can write a part before any of them learns that space has become low.
-        let disk = &ctx.limits.disk;
-        let parts_len = disk.groups.saturating_mul(ctx.config.inline_bytes_max);
-        encoding.is_some_and(|index| !can_publish || ctx.limits.turn != Some(index))
-            && (disk.is_tight() || disk.room_for_data() < parts_len)
-            && !mutant!(ctx.config, SnapshotTurnIgnored)
+        let turn = SnapshotTurn::of(ctx);
+        turn != SnapshotTurn::Unneeded
+            && encoding.is_some_and(|index| !can_publish || !turn.permits(index))
     }
 
     /// Makes the current state a snapshot point if that should free space that the node lacks.
@@ -330,6 +325,7 @@ impl SnapshotServer {
         DownloadRoom {
             disk: ctx.limits.disk,
             replaced_len: self.cache.latest_len() + log_len + uncommitted,
+            turn: SnapshotTurn::of(ctx),
         }
     }
 

@@ -108,11 +108,8 @@ impl GroupWorker {
             Job::WriteDownload(part) => {
                 let write = store().write_download(part);
                 let write = async {
-                    match write.await {
-                        Some(part) => Some(JobResult::DownloadWritten(part)),
-                        // The store has failed, and reports its error to the group itself.
-                        None => std::future::pending().await,
-                    }
+                    let written = write.await;
+                    Some(written.map_or_else(JobResult::DownloadFailed, JobResult::DownloadWritten))
                 };
                 (false, Box::pin(write))
             }

@@ -220,6 +220,7 @@ impl GroupWorker {
         let mut timer = Timer::new(self.parts.tasks.runtime().clone());
         self.handle(self.now(), Event::LimitsChanged);
         loop {
+            let snapshots = self.snapshots;
             self.end_turn();
             if let Some(reason) = self.stopped.clone() {
                 let exit = self.end(reason);
@@ -227,7 +228,12 @@ impl GroupWorker {
                 self.jobs.stop_writing().await;
                 return exit;
             }
-            if self.start_state_job() {
+            // Only the group that receives the turn is notified, but this one may have lost it.
+            let has_requeued = self.snapshots.saving != snapshots.saving;
+            if has_requeued {
+                self.handle(self.now(), Event::LimitsChanged);
+            }
+            if self.start_state_job() || has_requeued {
                 continue;
             }
             self.log_transfer_progress();

@@ -6,7 +6,8 @@
 //! is missing. Unreferenced files are removed when the store is opened.
 //!
 //! A download is written to an unreferenced file. If the member installs the snapshot, that file
-//! becomes the snapshot's file, so each chunk is written only once.
+//! becomes the snapshot's file, so each chunk is written only once. Otherwise, the file is removed
+//! without a commit.
 
 mod file;
 
@@ -133,13 +134,18 @@ impl SnapshotFiles {
         let (number, _) = self.growing(&mut continued);
         self.downloads.insert(number, download);
         let (_, file) = self.growing(&mut continued);
-        let shared = file.open(&*disk).map_err(failed)?;
-        for (_, chunk) in &mut part.chunks {
-            if file.find(chunk).is_none() {
-                *chunk = shared.chunk(file.append(&chunk.read()?));
+        let written = file.open(&*disk).map_err(failed).and_then(|shared| {
+            for (_, chunk) in &mut part.chunks {
+                if file.find(chunk).is_none() {
+                    *chunk = shared.chunk(file.append(&chunk.read()?));
+                }
             }
+            file.write(&*disk, false).map_err(failed)
+        });
+        if !matches!(written, Ok(()) | Err(StorageError::Disk { .. })) {
+            self.remove_download(number);
         }
-        file.write(&*disk, false).map_err(failed)
+        written
     }
 
     /// Returns the file that has `chunk` and that `staged` uses or can take over from a download,
@@ -202,7 +208,7 @@ impl SnapshotFiles {
     /// error.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         for number in self.abandoned_downloads().collect::<Vec<_>>() {
-            self.discard(Some(number));
+            self.remove_download(number);
         }
         for (number, file) in &mut self.growing {
             file.write(&*self.disk, self.completed.contains(number))?;
@@ -267,6 +273,17 @@ impl SnapshotFiles {
         if let Some(number) = file {
             self.growing.remove(&number);
             self.downloads.remove(&number);
+            self.obsolete.push(number);
+        }
+    }
+
+    /// Removes the file of a download, to which no manifest refers.
+    ///
+    /// Liveness: the next commit may need the space, so the removal must not wait for it.
+    fn remove_download(&mut self, number: u64) {
+        self.growing.remove(&number);
+        self.downloads.remove(&number);
+        if remove_if_present(&*self.disk, &name_of(number)).is_err() {
             self.obsolete.push(number);
         }
     }

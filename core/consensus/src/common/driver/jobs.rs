@@ -27,7 +27,7 @@ pub enum Job {
     /// is [`JobResult::Chunk`] or [`JobResult::ChunkDamaged`].
     ReadChunk(Position, u32),
     /// Call [`StorageEngine::write_download`](crate::StorageEngine::write_download). The result is
-    /// [`JobResult::DownloadWritten`].
+    /// [`JobResult::DownloadWritten`] or [`JobResult::DownloadFailed`].
     WriteDownload(DownloadPart),
     /// Durably store a backup. The result is [`JobResult::BackupWritten`].
     WriteBackup(Box<Replaced>),
@@ -52,6 +52,8 @@ pub enum JobResult {
     ChunkDamaged,
     /// The chunks were replaced with handles.
     DownloadWritten(DownloadPart),
+    /// The chunks could not be written, and the download must start again.
+    DownloadFailed(StorageError),
     /// The backup is durable.
     BackupWritten,
     /// The step of the event store is complete.

@@ -390,7 +390,8 @@ pub trait StorageEngine: Send {
     ///
     /// # Errors
     ///
-    /// Fails if the chunks cannot be written.
+    /// Fails if the chunks cannot be written. The call can be repeated after
+    /// [`StorageError::Disk`]. Any other error deletes the earlier parts of the download too.
     fn write_download(
         &mut self,
         group: &GroupId,

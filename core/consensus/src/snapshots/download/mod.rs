@@ -27,13 +27,13 @@ use smalti_base::time::Instant;
 pub(crate) use self::events::EventFetch;
 use self::ranges::FetchWindow;
 use self::sources::{FetchTarget, Pick, Sources};
-pub(crate) use self::transfer::DownloadRoom;
 use self::transfer::{DownloadStep, SnapshotDownload};
+use super::room::DownloadRoom;
 use super::serve::REPLY_BYTES;
 use crate::context::Context;
 use crate::{
     Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
-    Snapshot, Term,
+    Snapshot, StorageError, Term,
 };
 
 /// The initial parameters of a catch-up.
@@ -317,10 +317,23 @@ impl CatchUp {
         self.transfer.percent()
     }
 
-    /// Sets the space that a snapshot may use, and abandons a download that no longer fits.
+    /// Sets the space and the turn of a snapshot, and abandons a download that no longer fits.
     pub(crate) fn set_room(&mut self, now: Instant, room: DownloadRoom) {
-        self.transfer.room = room;
-        self.transfer.check_room(now, true);
+        let transfer = &mut self.transfer;
+        let was_paused = transfer.is_paused();
+        transfer.room = room;
+        if was_paused && !transfer.is_paused() {
+            let written_len = transfer.received.written_len();
+            transfer.check_room(now, Some(written_len).filter(|len| *len > 0));
+            self.pump(now);
+        } else {
+            transfer.check_room(now, Some(transfer.received.len_bytes()));
+        }
+    }
+
+    /// See [`Status::saving`](crate::Status::saving).
+    pub(crate) fn saving(&self) -> Option<Index> {
+        self.transfer.saving()
     }
 
     /// Returns the size in bytes of the latest snapshot, if it has not fitted.
@@ -333,13 +346,19 @@ impl CatchUp {
         // All groups can write a part before any of them learns that space has become low.
         let disk = &self.transfer.room.disk;
         let share = disk.room() / 4 / disk.groups.max(1);
-        self.transfer.received.unwritten_part(share)
+        let part = self.transfer.received.unwritten_part(share);
+        part.filter(|_| !self.transfer.is_paused())
     }
 
     /// Handles chunks that the store has written.
     pub(crate) fn part_written(&mut self, now: Instant, part: &DownloadPart) {
         self.transfer.received.part_written(part);
         self.pump(now);
+    }
+
+    /// Handles the failure to write a part, after which the store has removed the earlier parts.
+    pub(crate) fn write_failed(&mut self, now: Instant, error: &StorageError) {
+        self.transfer.write_failed(now, error);
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) must be called.

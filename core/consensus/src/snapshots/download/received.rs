@@ -71,6 +71,16 @@ impl ReceivedChunks {
         self.len_bytes
     }
 
+    /// Returns the size of the chunks that do not wait for a write.
+    pub(super) const fn written_len(&self) -> u64 {
+        self.len_bytes - self.buffered_len
+    }
+
+    /// Returns whether the chunks of a large snapshot are moved to the store.
+    pub(super) const fn uses_store(&self) -> bool {
+        self.buffer_len < u64::MAX
+    }
+
     pub(super) fn contains(&self, digest: &Digest) -> bool {
         self.chunks.contains_key(digest)
     }

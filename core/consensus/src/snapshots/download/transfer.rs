@@ -8,57 +8,18 @@ use smalti_base::time::{Duration, Instant};
 
 use super::received::ReceivedChunks;
 use super::sources::{FetchTarget, Pick, Sources};
+use crate::snapshots::room::DownloadRoom;
 use crate::{
-    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DiskLimits, Generation, Index, Manifest, Position,
-    Snapshot, chunk_digest,
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DiskLevel, Generation, Index, Manifest, Position,
+    Snapshot, StorageError, chunk_digest,
 };
 
 /// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
 const INDEX_MAX: Index = Index(u64::MAX / 2);
 
-/// The shortest time after which a member without space requests the manifests again. Its disk or
+/// The time after which a member without space requests the manifests again. Its disk or
 /// the snapshot may have changed by then.
 const OVERSIZED_PAUSE: Duration = Duration::from_secs(5);
-
-/// The disk space that is available to a download. The default is unlimited.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DownloadRoom {
-    pub(crate) disk: DiskLimits,
-    /// The size in bytes of the snapshot and the log that the download replaces.
-    pub(crate) replaced_len: u64,
-}
-
-impl DownloadRoom {
-    /// Returns whether a snapshot of `len` bytes fits, of which `received` have arrived if the
-    /// download has started.
-    ///
-    /// Liveness: a download that does not fit stalls all groups of the node, and repeats forever.
-    fn fits(&self, len: u64, received: Option<u64>) -> bool {
-        let disk = &self.disk;
-        let rest = len.saturating_sub(received.unwrap_or(0));
-        // A download that has started has some slack, so that it does not fail by a few bytes.
-        let (margin, slack) = match received {
-            None => (disk.reserve / 4, 0),
-            Some(_) => (0, disk.reserve / 4),
-        };
-        // A snapshot that frees space, or that can apply a log's retention, may use the reserve. A
-        // full node has no margin for it, so its slack covers the rounding of the free space.
-        let rounded_up = DiskLimits {
-            free: disk.free.saturating_add(disk.free.min(slack / 2)),
-            ..*disk
-        };
-        if len <= self.replaced_len.max(rounded_up.small_len()) {
-            return rest <= rounded_up.room().max(rounded_up.free / 2);
-        }
-        let added = len.saturating_sub(self.replaced_len);
-        // The added data must leave space for the next snapshot of any group. That space may
-        // include the reserve, so that a node can replace a full one of the same size. The added
-        // bytes count as the first ones received, because the others may use the headroom.
-        let keeps_headroom = rest.saturating_add(added) <= disk.free.saturating_add(slack)
-            && rest.saturating_sub(self.replaced_len) <= disk.spare.saturating_add(slack);
-        keeps_headroom && rest <= disk.room().saturating_sub(margin)
-    }
-}
 
 #[derive(Debug)]
 enum DownloadStage {
@@ -128,19 +89,54 @@ impl SnapshotDownload {
         Some(*next as usize * 100 / manifest.chunks.len())
     }
 
-    /// Abandons the selected snapshot unless it fits. The store then deletes its chunks.
-    pub(super) fn check_room(&mut self, now: Instant, has_started: bool) {
-        let DownloadStage::Chunks { manifest, .. } = &self.stage else {
+    /// Returns the selected snapshot, if its chunks go to the store.
+    fn stored(&self) -> Option<&Manifest> {
+        match &self.stage {
+            DownloadStage::Chunks { manifest, .. } if self.received.uses_store() => Some(manifest),
+            _ => None,
+        }
+    }
+
+    /// See [`Status::saving`](crate::Status::saving).
+    pub(super) fn saving(&self) -> Option<Index> {
+        Some(self.stored()?.position.index)
+    }
+
+    /// Returns whether the download waits for its turn. It retains its chunks in the meantime.
+    pub(super) fn is_paused(&self) -> bool {
+        self.saving()
+            .is_some_and(|index| !self.room.turn.permits(index))
+    }
+
+    /// Abandons the selected snapshot unless it fits. `received` is the size in bytes of the chunks
+    /// that need no further space, or `None` if the download is about to start.
+    pub(super) fn check_room(&mut self, now: Instant, received: Option<u64>) {
+        // The snapshot that has the turn returns the space that it is using.
+        if self.is_paused() && self.room.disk.level != DiskLevel::Exhausted {
+            return;
+        }
+        let Some(len) = self.stored().map(|manifest| manifest.len) else {
             return;
         };
-        let received = has_started.then_some(self.received.len_bytes());
-        let fits = self.room.fits(manifest.len, received);
-        self.oversized_len = (!fits).then_some(manifest.len);
-        if !fits {
-            // Downloads that do not fit together must not start together again.
-            let jitter = OVERSIZED_PAUSE * u32::from(manifest.chunks[0].as_bytes()[0]) / 256;
-            self.received.take();
-            self.stage = DownloadStage::Backoff(now + OVERSIZED_PAUSE + jitter);
+        self.oversized_len = (!self.room.fits(len, received)).then_some(len);
+        if self.oversized_len.is_some() {
+            self.abandon(now);
+        }
+    }
+
+    /// Abandons the download, because the store has failed to write a part of it.
+    pub(super) fn write_failed(&mut self, now: Instant, error: &StorageError) {
+        if matches!(error, StorageError::Full { .. }) {
+            self.oversized_len = self.stored().map(|manifest| manifest.len);
+        }
+        self.abandon(now);
+    }
+
+    /// Drops the chunks, which the store then deletes, and pauses before the next attempt.
+    fn abandon(&mut self, now: Instant) {
+        self.received.take();
+        if self.stored().is_some() {
+            self.stage = DownloadStage::Backoff(now + OVERSIZED_PAUSE);
         }
     }
 
@@ -240,8 +236,9 @@ impl SnapshotDownload {
                 self.received.select(manifest);
             }
             self.stage = next;
-            self.check_room(now, false);
+            self.check_room(now, None);
         }
+        let is_paused = self.is_paused();
         let DownloadStage::Chunks {
             manifest,
             holders,
@@ -253,6 +250,9 @@ impl SnapshotDownload {
         let position = manifest.position;
         if position.index <= have {
             self.stage = DownloadStage::Idle;
+            return DownloadStep::Wait;
+        }
+        if is_paused {
             return DownloadStep::Wait;
         }
         while let Some(digest) = manifest.chunks.get(*next as usize) {

@@ -68,7 +68,8 @@ impl Interpreter {
 
     /// `corrupt NODE COUNT` makes a node that is down lose its vote and its last entries.
     /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
-    /// level of a node's disk. `damaged NODES` shows what the nodes know about their damage.
+    /// level of a node's disk. With `tight`, snapshots need a turn, which `turn` grants, and with
+    /// `none`, no snapshot fits. `damaged NODES` shows what the nodes know about their damage.
     pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
         if command == "damaged" {
             return self.each(words, |this, node| {
@@ -102,6 +103,16 @@ impl Interpreter {
             ("space", "normal") => limits(DiskLevel::Normal),
             ("space", "low") => limits(DiskLevel::Low),
             ("space", "exhausted") => limits(DiskLevel::Exhausted),
+            ("space", "tight" | "turn" | "none") => {
+                let machine = self.cluster.machine(node).ok_or("the node is down")?;
+                let mut limits = NodeLimits::default();
+                limits.disk.is_awaited = true;
+                limits.turn = machine.status().saving.filter(|_| *what == "turn");
+                if *what == "none" {
+                    limits.disk.free = 0;
+                }
+                Input::Limits(limits)
+            }
             ("corrupt", "log") => Input::Damaged(Damage::Entries),
             ("corrupt", "snapshot") => Input::Damaged(Damage::Snapshot),
             (_, count) => {

@@ -258,3 +258,38 @@ fn a_member_installs_a_snapshot_after_brief_read_errors() {
         Ok(())
     });
 }
+
+#[test]
+fn a_returning_node_downloads_its_snapshots_in_turns() {
+    run(3, async |cluster| {
+        resize(cluster, &MEMBERS, 15);
+        let open = async |node| {
+            let open = |number| {
+                let builder = Map::<u64, String>::builder(&node, format!("map-{number}"));
+                builder.with_config(durable()).writer()
+            };
+            try_join_all((0..4).map(open)).await.unwrap()
+        };
+        let [maps, _b, _c] = cluster.on_each(MEMBERS, open).await;
+        sleep(20 * SECOND).await;
+        let write = async |letter: &str| {
+            for key in 0..24 {
+                for map in &maps {
+                    while map.insert(key, letter.repeat(100_000)).await.is_err() {
+                        sleep(SECOND).await;
+                    }
+                }
+            }
+            sleep(20 * SECOND).await;
+        };
+        write("a").await;
+        cluster.control().crash("c");
+        write("b").await;
+        cluster.reboot(&["c"]).await;
+        for map in open(cluster.node("c")).await {
+            until(|| map.get(&23).is_some_and(|value| value.starts_with('b'))).await;
+        }
+        assert_eq!(cluster.control().disk("c").failures(), 0);
+        Ok(())
+    });
+}

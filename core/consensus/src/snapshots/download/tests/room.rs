@@ -4,8 +4,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::super::sources::Sources;
-use super::super::transfer::{DownloadRoom, SnapshotDownload};
+use super::super::transfer::SnapshotDownload;
 use super::world::{at, config, generation, member, peer, snapshot};
+use crate::snapshots::room::DownloadRoom;
 use crate::{DiskLevel, DiskLimits, Index, Manifest, chunk_digest};
 
 /// Returns the limits that the store reports, which it rounds down.
@@ -39,7 +40,7 @@ fn abandoned_after(
     let position = manifest.position;
     let mut sources = Sources::new(peer(2), &config());
     sources.set(&[(member(1), Index(9))], peer(1));
-    let mut download = SnapshotDownload::new(true, u64::MAX);
+    let mut download = SnapshotDownload::new(true, 1 << 20);
     download.begin(at(1));
     download
         .manifest(peer(1), Some(manifest), generation(), Index(0))
@@ -48,7 +49,7 @@ fn abandoned_after(
     for &number in order {
         download.room = room(received);
         download.pump(at(0), Index(0), &mut sources, |_, _| {});
-        download.check_room(at(0), true);
+        download.check_room(at(0), Some(received));
         if download.oversized_len.is_some() {
             return Some(received);
         }
@@ -74,6 +75,7 @@ proptest! {
             abandoned_after(&chunks, &order, |received| DownloadRoom {
                 disk: measure(free - received, reserve, replaced_len.max(largest_other)),
                 replaced_len,
+                ..DownloadRoom::default()
             })
         };
         // The least space that admits the download is the worst case. With less than a quarter of
@@ -91,6 +93,7 @@ fn a_download_stops_if_other_data_fills_the_disk() {
         let room = |received| DownloadRoom {
             disk: measure(if received == 0 { 1_000 } else { 0 }, 256, replaced_len),
             replaced_len,
+            ..DownloadRoom::default()
         };
         assert_eq!(abandoned_after(&chunks, &[0, 1], room), Some(5));
     }
