@@ -55,6 +55,7 @@ impl HeldEvents {
             | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_)
             | Event::RestoreFailed(_)
+            | Event::CopyErased
             | Event::Suspended(_)
             | Event::Differs(..)
             | Event::TicketsRequired(_)

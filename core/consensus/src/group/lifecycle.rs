@@ -18,7 +18,7 @@ use crate::{Event, Generation, Index, Intent, LeadershipPreference, LeaveRefusal
 enum VoteWait {
     /// The member has not been ready yet.
     Starting,
-    /// The member was demoted while it was running.
+    /// The member was demoted or has given up its vote while it was running.
     Rejoining,
     Over,
 }
@@ -74,7 +74,9 @@ impl Lifecycle {
 
     /// Notifies all peers if the intent has changed.
     pub(super) fn announce_intent(&self, now: Instant, node: &mut LocalNode, stage: &mut Stage) {
+        let must_rejoin = stage.active().is_some_and(|it| it.must_rejoin(&node.ctx));
         let intent = match (self.leave_by, self.stop_by) {
+            (None, None) if must_rejoin => Intent::Leaving,
             (None, None) if self.awaits_vote() => Intent::Starting,
             (None, None) => Intent::Running,
             (None, Some(_)) if node.ctx.disk.is_persistent() => Intent::Stopping,
@@ -98,7 +100,9 @@ impl Lifecycle {
         let ctx = &node.ctx;
         if let Some(known) = &mut self.demotions {
             let demotions = stage.configuration().demotions_of(&ctx.me().peer);
-            if std::mem::replace(known, demotions) < demotions && self.wait == VoteWait::Over {
+            let has_lost_vote = std::mem::replace(known, demotions) < demotions
+                || stage.active().is_some_and(|it| it.must_rejoin(ctx));
+            if has_lost_vote && self.wait == VoteWait::Over {
                 self.wait = VoteWait::Rejoining;
             }
         }
@@ -109,8 +113,8 @@ impl Lifecycle {
             if is_cleared || ctx.profile.is_observer() {
                 self.wait = VoteWait::Over;
             }
-            self.announce_intent(now, node, stage);
         }
+        self.announce_intent(now, node, stage);
     }
 
     /// Refuses a request to leave, or returns how the node ends, if the outcome is decided.
@@ -123,9 +127,8 @@ impl Lifecycle {
         let ctx = &node.ctx;
         let member = stage.member();
         let is_durable = ctx.disk.is_persistent();
-        if ctx.profile.intent.stays() {
-            return None;
-        }
+        // A member that leaves only to rejoin does not end.
+        self.leave_by.or(self.stop_by)?;
         if ctx.profile.intent == Intent::Leaving && may_leave(ctx, member) {
             return Some(Ending::Left);
         }

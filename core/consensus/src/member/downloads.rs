@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::events::SyncPoint;
 use crate::generations::DownloadedSwitch;
 use crate::replica::DownloadedSnapshot;
-use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap, can_store};
 use crate::{Config, Index, Member, Position, Snapshot};
 
 /// The leader, and the first entry that it can send.
@@ -274,6 +274,16 @@ impl Downloads {
         self.pending()?;
         match std::mem::take(&mut self.current) {
             Download::Pending(pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// Returns the size in bytes of a pending snapshot that fits only instead of the member's copy.
+    pub(super) fn oversized_len(&self, ctx: &Context) -> Option<u64> {
+        match self.pending()? {
+            PendingSnapshot::Install(it, _) if !can_store(ctx, &it.snapshot) => {
+                Some(it.snapshot.manifest.len)
+            }
             _ => None,
         }
     }

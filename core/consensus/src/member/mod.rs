@@ -238,6 +238,11 @@ impl GroupMember {
         self.downloads.is_catching_up() || self.applier.unrestored().is_some()
     }
 
+    /// Returns whether the member must leave and rejoin, to replace a copy that fills its disk.
+    pub(crate) fn must_rejoin(&self, ctx: &Context) -> bool {
+        self.downloads.oversized_len(ctx).is_some()
+    }
+
     /// Returns whether the stored log or the stored snapshot is known to be damaged.
     fn is_repairing(&self, ctx: &Context) -> bool {
         self.snapshots.is_repairing() || self.repairs.is_rewriting_log(ctx)
@@ -292,7 +297,10 @@ impl GroupMember {
         status.leader = self.raft.leader();
         status.commit = self.raft.commit();
         status.download_percent = downloads.clone().find_map(CatchUp::download_percent);
-        status.oversized_download = downloads.filter_map(CatchUp::oversized_len).max();
+        let oversized = downloads.filter_map(CatchUp::oversized_len);
+        status.oversized_download = oversized
+            .chain(self.downloads.oversized_len(&node.ctx))
+            .max();
         // The member's own snapshot comes first, because it may free the space for a download.
         status.saving = (self.snapshots.saving())
             .or_else(|| self.downloads.saving(&node.ctx))

@@ -1,4 +1,4 @@
-//! The stages in which a node replaces its state when it leaves a generation.
+//! The stages in which a node replaces its state when it leaves a generation or an incarnation.
 //!
 //! The node starts a stage only after the previous one has finished, so its driver never has to
 //! delay a write.
@@ -8,6 +8,7 @@
 //! | Switch to another generation | capture, back up, restore, persist |
 //! | Recover from the loss of a quorum | capture, back up, restore, persist |
 //! | Leave a deleted generation | restore |
+//! | Rejoin with a snapshot that fits only instead of the stored copy | restore, erase, persist |
 //!
 //! The node must not vote or acknowledge entries in a generation that it has decided to leave,
 //! because the decision depends on its log and its promises at that time. A [`Replacement`]
@@ -39,6 +40,8 @@ use crate::{
 pub(crate) enum Goal {
     Switch(Box<DownloadedSwitch>),
     Recover(Box<RecoveryStart>),
+    /// A newer snapshot of the same generation, from which the leader has removed the member.
+    Rejoin(Arc<Snapshot>),
     /// The application's initial state.
     Reset(Vec<Bytes>),
 }
@@ -62,6 +65,19 @@ pub(crate) enum ReplacementEnd {
     NotReset,
 }
 
+/// Deletes the stored log and snapshot. After a crash, the node continues like a new member.
+fn erase_copy(ctx: &mut Context) {
+    ctx.event(Event::CopyErased);
+    ctx.disk.reset();
+    // Safety: a stale configuration may list the old incarnation, which must not vote without its
+    // log.
+    let incarnation = ctx.next_incarnation();
+    ctx.persist(|hard| {
+        hard.incarnation = incarnation;
+        hard.vote = None;
+    });
+}
+
 /// A replacement of the state that is in progress.
 pub(crate) struct Replacement {
     former: Box<GroupMember>,
@@ -75,7 +91,7 @@ pub(crate) struct Replacement {
 
 impl Replacement {
     pub(crate) fn new(node: &mut LocalNode, mut former: Box<GroupMember>, goal: Goal) -> Self {
-        if !matches!(goal, Goal::Switch(_)) {
+        if !matches!(goal, Goal::Switch(_) | Goal::Rejoin(_)) {
             former.downloads.take_pending();
             former.update_event_target(node);
         }
@@ -141,6 +157,7 @@ impl Replacement {
         let is_durable = ctx.disk.is_persistent();
         let (reports_state, applies_rest, backs_up) = match &self.goal {
             Goal::Reset(initial) => return Ok(StateWork::Reset(initial.clone())),
+            Goal::Rejoin(snapshot) => return Ok(StateWork::Restore(snapshot.clone())),
             // A recovery includes the entries above the commit index, because they may have been
             // acknowledged.
             Goal::Recover(_) => (false, true, false),
@@ -245,6 +262,9 @@ impl Replacement {
         };
         match restored {
             Ok(snapshot) => {
+                if matches!(self.goal, Goal::Rejoin(_)) {
+                    erase_copy(&mut node.ctx);
+                }
                 let point = node.events.tracker_mut().request_sync();
                 self.stage = ReplacementStage::Persist(point, snapshot, replica);
                 Ok(None)
@@ -272,6 +292,7 @@ impl Replacement {
                 let work = match &self.goal {
                     Goal::Switch(switch) => StateWork::Restore(switch.downloaded.snapshot.clone()),
                     Goal::Recover(start) => StateWork::Recover(start.clone()),
+                    Goal::Rejoin(snapshot) => StateWork::Restore(snapshot.clone()),
                     Goal::Reset(_) => unreachable!("a reset captures no state"),
                 };
                 let job = work.into_job(replica, false);
@@ -311,7 +332,7 @@ impl Replacement {
         ctx.disk.snapshot(manifest, true, &mut ctx.outputs);
         let incarnation = match &self.goal {
             Goal::Recover(start) => start.creator.incarnation,
-            Goal::Switch(_) => ctx.next_incarnation(),
+            Goal::Switch(_) | Goal::Rejoin(_) => ctx.next_incarnation(),
             Goal::Reset(_) => unreachable!("a reset enters no generation"),
         };
         node.begin_incarnation(now, incarnation);
@@ -340,7 +361,7 @@ impl Replacement {
         )
     }
 
-    /// Ends the requests of the former member, and reports the change of generation.
+    /// Ends the requests of the former member, and reports the new state.
     fn report(&mut self, now: Instant, node: &mut LocalNode, member: &mut GroupMember) {
         let into = member.generation;
         let former = self.former.replica();
@@ -353,6 +374,13 @@ impl Replacement {
         let (ancestor, reason) = match &self.goal {
             Goal::Switch(switch) => (switch.ancestor, Some(switch.target.reason)),
             Goal::Recover(start) => (Some(start.ancestor), None),
+            Goal::Rejoin(snapshot) => {
+                node.calls.client_mut().continue_as(owner);
+                node.calls.complete(&mut node.ctx);
+                node.ctx
+                    .event(Event::Restored(snapshot.manifest.position.index));
+                return node.report_voting(member.raft.is_voter());
+            }
             Goal::Reset(_) => unreachable!("a reset enters no generation"),
         };
         let event = if let Some(ancestor) = ancestor {

@@ -13,12 +13,12 @@ use crate::generations::RecoveryDecision;
 use crate::node::{LocalNode, record_deletions};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
-    CatchUp, CatchUpOutput, EventFetch, Gap, SnapshotTurn, can_store, download_buffer_len,
-    may_replace_snapshot,
+    CatchUp, CatchUpOutput, DownloadRoom, EventFetch, Gap, SnapshotTurn, can_store,
+    download_buffer_len, may_replace_snapshot,
 };
 use crate::{
-    Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Job, LIMIT_MIN, Member, Payload,
-    Position, Retention, Snapshot, StopReason,
+    Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Intent, Job, LIMIT_MIN, Manifest,
+    Member, Payload, Position, Retention, Snapshot, StopReason,
 };
 
 impl GroupMember {
@@ -239,10 +239,18 @@ impl GroupMember {
     pub(crate) fn limit_downloads(&mut self, now: Instant, ctx: &Context) {
         if self.active_downloads().next().is_some() && !mutant!(ctx.config, DownloadSpaceUnchecked)
         {
-            let room = self.snapshots.download_room(ctx, &self.raft, &self.applier);
+            let room = self.download_room(ctx);
+            // A refresh needs the log, and a switch needs the stored state until its backup exists.
+            let is_catch_up =
+                self.downloads.catch_up().is_some() && self.switch.download().is_none();
+            let may_erase = room.may_erase && is_catch_up;
             self.active_downloads()
-                .for_each(|download| download.set_room(now, room));
+                .for_each(|download| download.set_room(now, DownloadRoom { may_erase, ..room }));
         }
+    }
+
+    fn download_room(&self, ctx: &Context) -> DownloadRoom {
+        self.snapshots.download_room(ctx, &self.raft, &self.applier)
     }
 
     /// Returns the download in this generation, and that of a switch.
@@ -349,7 +357,11 @@ impl GroupMember {
         node.fetch_events(now, self.raft.leader());
         let is_wanted = match &pending {
             PendingSnapshot::Install(it, _) => {
-                self.wants_install(node, it.position().index) && can_store(&node.ctx, &it.snapshot)
+                let Manifest { position, len, .. } = it.snapshot.manifest;
+                self.wants_install(node, position.index)
+                    && (can_store(&node.ctx, &it.snapshot)
+                        || (position.index > self.raft.commit()
+                            && self.download_room(&node.ctx).fits_after_erasure(len)))
             }
             PendingSnapshot::Switch(it) => {
                 it.target.is_valid(&scope!(self, now, node), &self.recovery)
@@ -361,6 +373,19 @@ impl GroupMember {
         }
         let has_events = node.events.has_copied(&node.ctx.config);
         match pending {
+            PendingSnapshot::Install(downloaded, _)
+                if !can_store(&node.ctx, &downloaded.snapshot) =>
+            {
+                // Safety: a quorum may depend on this member's vote and its acknowledged entries
+                // until a committed configuration has removed it.
+                let is_removed = self.raft.is_cleared(&node.ctx, Intent::Leaving)
+                    || mutant!(node.ctx.config, LastCopyDeleted);
+                if has_events && is_removed {
+                    return Err(Exit::Replace(Goal::Rejoin(downloaded.snapshot)));
+                }
+                self.downloads
+                    .hold(PendingSnapshot::Install(downloaded, None));
+            }
             PendingSnapshot::Install(downloaded, synced) => {
                 let events = node.events.tracker_mut();
                 let synced = synced.or_else(|| has_events.then(|| events.request_sync()));

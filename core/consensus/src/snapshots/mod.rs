@@ -20,7 +20,7 @@ mod writer;
 
 pub(crate) use self::download::{CatchUp, CatchUpOutput, EventFetch, Gap, download_buffer_len};
 pub(crate) use self::encode::EncodedPart;
-pub(crate) use self::room::{SnapshotTurn, can_store};
+pub(crate) use self::room::{DownloadRoom, SnapshotTurn, can_store};
 pub(crate) use self::serve::fetch;
 pub(crate) use self::server::{SnapshotServer, may_replace_snapshot};
 pub(crate) use self::writer::stage_snapshot;

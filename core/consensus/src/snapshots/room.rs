@@ -64,9 +64,20 @@ pub(crate) struct DownloadRoom {
     /// The size in bytes of the snapshot and the log that the download replaces.
     pub(crate) replaced_len: u64,
     pub(crate) turn: SnapshotTurn,
+    /// Whether the member may give up its vote and erase its copy to make room.
+    pub(crate) may_erase: bool,
 }
 
 impl DownloadRoom {
+    /// Returns whether a snapshot of `len` bytes and the headroom for the next one would fit
+    /// instead of the member's copy, and the member may erase that copy.
+    pub(crate) const fn fits_after_erasure(&self, len: u64) -> bool {
+        let free = self.disk.free.saturating_add(self.replaced_len);
+        self.may_erase
+            && len <= self.replaced_len
+            && len <= free.saturating_sub(self.disk.reserve / 2) / 2
+    }
+
     /// Returns whether a snapshot of `len` bytes fits, of which `received` have arrived if the
     /// download has started.
     ///

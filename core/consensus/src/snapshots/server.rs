@@ -84,6 +84,8 @@ pub(crate) struct SnapshotServer {
     paused_until: Option<Instant>,
     /// The total size of the log when low space last required a snapshot.
     forced_at: u64,
+    /// Whether a peer with a full disk has requested a snapshot since then.
+    has_full_peer: bool,
     /// See [`Status::saving`](crate::Status::saving).
     saving: Option<Index>,
 }
@@ -109,6 +111,7 @@ impl SnapshotServer {
             retain_from: Index::ZERO,
             paused_until: None,
             forced_at: 0,
+            has_full_peer: false,
             saving: None,
         };
         if let Some(snapshot) = snapshot {
@@ -138,6 +141,10 @@ impl SnapshotServer {
         let lowest = point
             .filter(|_| is_standby)
             .map_or(lowest, |it| it.max(lowest));
+        self.has_full_peer |= ctx
+            .peers
+            .get(&peer)
+            .is_some_and(|it| it.disk != DiskLevel::Normal);
         let is_suitable = |position| position >= lowest && is_continued(log, position);
         if cached.is_some_and(is_suitable) {
             ctx.send(peer, self.cache.manifest(now, peer));
@@ -278,15 +285,15 @@ impl SnapshotServer {
             && encoding.is_some_and(|index| !can_publish || !turn.permits(index))
     }
 
-    /// Makes the current state a snapshot point if that should free space that the node lacks.
-    /// Returns whether it has done so.
+    /// Makes the current state a snapshot point if that should free space that the node or a peer
+    /// lacks. Returns whether it has done so.
     ///
     /// Liveness: only a snapshot frees the log and the removed data. The size of that data is
-    /// unknown, so any change leads to a snapshot once the node rejects commands.
+    /// unknown, so any change leads to a snapshot once one of the two rejects commands.
     fn force_point(&mut self, now: Instant, ctx: &Context, applier: &mut Applier) -> bool {
         let replica = applier.replica();
         let disk = &ctx.limits.disk;
-        if !disk.is_tight()
+        if !(disk.is_tight() || self.has_full_peer)
             || ctx.is_passive
             || !applier.has_state()
             || !self.writer.should_save(replica.applied().index)
@@ -300,14 +307,15 @@ impl SnapshotServer {
             .encoder
             .growth(log_bytes)
             .min(log_bytes - self.forced_at.min(log_bytes));
-        let is_due =
-            (disk.level != DiskLevel::Normal || disk.is_awaited) && self.paused_until.is_none();
+        let is_due = (disk.level != DiskLevel::Normal || disk.is_awaited || self.has_full_peer)
+            && self.paused_until.is_none();
         if !is_due && growth < disk.reserve / 4 {
             return false;
         }
         let pause = Duration::from_millis(self.encoder.last_len() / BYTES_PER_PAUSE_MILLISECOND);
         self.paused_until = Some(now + FULL_DISK_PAUSE + pause);
         self.forced_at = log_bytes;
+        self.has_full_peer = false;
         applier.replica_mut().freeze();
         true
     }
@@ -326,6 +334,10 @@ impl SnapshotServer {
             disk: ctx.limits.disk,
             replaced_len: self.cache.latest_len() + log_len + uncommitted,
             turn: SnapshotTurn::of(ctx),
+            // The copy of a suspended member counts for an earlier incarnation, which this one
+            // cannot remove. A member that the group needs should rather fetch entries.
+            may_erase: !ctx.hard_state().is_suspended
+                && !raft.depends_on_full_disk(ctx, DiskLevel::Exhausted),
         }
     }
 

@@ -140,6 +140,10 @@ impl Ledger {
     /// Detects whether a member has changed its incarnation or generation in a step. Call this
     /// before [`step`](Self::step).
     pub(super) fn begin_step(&mut self, status: &Status<'_>, seen: &mut LastStatus) {
+        // A member without space for a snapshot may request its own removal.
+        if status.oversized_download.is_some() {
+            self.record_removal(status.me.peer);
+        }
         seen.is_new = seen.me != Some(status.me) || seen.generation != status.generation;
         if !seen.is_new {
             return;
@@ -158,6 +162,16 @@ impl Ledger {
         let Some(agreed) = self.find(&before) else {
             return;
         };
+        if before == now {
+            let voters = agreed.configuration().zip(seen.me);
+            assert!(
+                voters.is_none_or(|(voters, me)| !voters.is_voter(&me))
+                    || seen.last == Position::ZERO,
+                "{} erases its log before its removal has committed",
+                status.me
+            );
+            return;
+        }
         // Two cases need neither a seal nor a recovery. First, a member can leave a generation that
         // never committed anything, and can join another one in the same step. Second, a member
         // with an empty log can leave a generation that has lost its quorum.

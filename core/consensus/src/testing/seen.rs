@@ -120,11 +120,14 @@ impl LastStatus {
             // The member has left its generation, and its new incarnation has made no promises.
             self.term = Term::ZERO;
         }
+        // A member that rejoins its generation retains its state until a newer one replaces it.
+        if self.generation != status.generation {
+            self.applied = Index::ZERO;
+        }
         self.me = Some(status.me);
         self.generation = status.generation;
         self.last = Position::ZERO;
         self.commit = Index::ZERO;
-        self.applied = Index::ZERO;
         self.phase = GenerationPhase::Open;
         self.acks = 0;
         self.unapplied.clear();

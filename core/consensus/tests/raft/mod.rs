@@ -277,6 +277,7 @@ scripts! {
         a_damaged_voter_returns_as_a_new_member
         a_running_member_rewrites_damaged_data
         full_disks_reject_data_but_not_votes
+        a_full_voter_erases_its_copy_only_after_its_removal
         suspended_voters_wait_for_an_operator
         the_last_voter_is_verified_before_another_leaves
     }

@@ -473,6 +473,11 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "-   n1 cannot leave: LastCopy",
     ),
     (
+        Mutant::LastCopyDeleted,
+        "repair/a_full_voter_erases_its_copy_only_after_its_removal",
+        "erases its log before its removal has committed",
+    ),
+    (
         Mutant::PassiveIgnoresTickets,
         "passive/a_passive_member_stops_if_a_peer_requires_tickets",
         "-   n1 stops",

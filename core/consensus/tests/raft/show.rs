@@ -431,6 +431,7 @@ impl Names {
             }
             Event::Committed(index) => format!("commits {index}"),
             Event::Restored(index) => format!("restores {index}"),
+            Event::CopyErased => "erases its copy".to_owned(),
             Event::RestoreFailed(error) => format!("cannot restore: {error:?}"),
             Event::LeaveRefused(reason) => format!("cannot leave: {reason:?}"),
             Event::TransferEnded(result) => match result {

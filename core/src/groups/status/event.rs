@@ -86,6 +86,7 @@ impl GroupEvent {
             consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
             consensus::Event::Committed(_)
             | consensus::Event::RestoreFailed(_)
+            | consensus::Event::CopyErased
             | consensus::Event::Suspended(_)
             | consensus::Event::LeaveRefused(_)
             | consensus::Event::TicketsRequired(_)

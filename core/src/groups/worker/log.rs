@@ -168,6 +168,9 @@ impl GroupLog {
             Event::RestoreFailed(error) => {
                 warn_limited!(tasks, %group, %error, "failed to install a snapshot; retrying");
             }
+            Event::CopyErased => {
+                tracing::warn!(%group, "erased the local copy to make room for a snapshot; rejoining");
+            }
             Event::Suspended(damage) => {
                 tracing::error!(
                     %group,

@@ -387,6 +387,9 @@ pub enum Event {
     /// A downloaded snapshot could not be read. The member reads it again, or downloads it again if
     /// it is corrupt.
     RestoreFailed(StorageError),
+    /// The member has given up its vote, and erases its copy to make room for a newer snapshot. It
+    /// continues with that snapshot in a new incarnation.
+    CopyErased,
     /// The member has become a voter (`true`) or a learner (`false`).
     Voting(bool),
     /// A requested leadership transfer has elected this peer, or has failed.

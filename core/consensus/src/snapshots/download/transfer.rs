@@ -59,6 +59,8 @@ pub(crate) enum DownloadStep {
 pub(crate) struct SnapshotDownload {
     /// Whether equal states encode to equal chunks on every member.
     is_canonical: bool,
+    /// See [`Gap::buffer_len`](super::Gap::buffer_len).
+    buffer_len: u64,
     stage: DownloadStage,
     pub(super) received: ReceivedChunks,
     pub(super) room: DownloadRoom,
@@ -70,6 +72,7 @@ impl SnapshotDownload {
     pub(crate) fn new(is_canonical: bool, buffer_len: u64) -> Self {
         Self {
             is_canonical,
+            buffer_len,
             stage: DownloadStage::Idle,
             received: ReceivedChunks::new(buffer_len),
             room: DownloadRoom::default(),
@@ -118,8 +121,16 @@ impl SnapshotDownload {
         let Some(len) = self.stored().map(|manifest| manifest.len) else {
             return;
         };
-        self.oversized_len = (!self.room.fits(len, received)).then_some(len);
-        if self.oversized_len.is_some() {
+        if self.room.fits(len, received) {
+            self.oversized_len = None;
+            return;
+        }
+        // The node's other groups have compacted their logs since the previous attempt.
+        let is_repeated = self.oversized_len.replace(len).is_some();
+        if is_repeated && self.received.len_bytes() == 0 && self.room.fits_after_erasure(len) {
+            // The member holds the snapshot in memory until it has erased its copy.
+            self.received = ReceivedChunks::new(u64::MAX);
+        } else {
             self.abandon(now);
         }
     }
@@ -134,7 +145,9 @@ impl SnapshotDownload {
 
     /// Drops the chunks, which the store then deletes, and pauses before the next attempt.
     fn abandon(&mut self, now: Instant) {
-        self.received.take();
+        if self.received.uses_store() {
+            self.received.take();
+        }
         if self.stored().is_some() {
             self.stage = DownloadStage::Backoff(now + OVERSIZED_PAUSE);
         }
@@ -233,6 +246,9 @@ impl SnapshotDownload {
                 return DownloadStep::Wait;
             };
             if let DownloadStage::Chunks { manifest, .. } = &next {
+                if self.oversized_len.is_some() {
+                    self.received = ReceivedChunks::new(self.buffer_len);
+                }
                 self.received.select(manifest);
             }
             self.stage = next;
@@ -310,6 +326,8 @@ impl SnapshotDownload {
             return DownloadStep::Wait;
         };
         let received = self.received.take();
+        self.received = ReceivedChunks::new(self.buffer_len);
+        self.oversized_len = None;
         let chunks = manifest
             .chunks
             .iter()

@@ -69,7 +69,8 @@ impl Interpreter {
     /// `corrupt NODE COUNT` makes a node that is down lose its vote and its last entries.
     /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
     /// level of a node's disk. With `tight`, snapshots need a turn, which `turn` grants, and with
-    /// `none`, no snapshot fits. `damaged NODES` shows what the nodes know about their damage.
+    /// `none`, no snapshot fits. With `filled`, one fits only instead of the node's copy.
+    /// `damaged NODES` shows what the nodes know about their damage.
     pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
         if command == "damaged" {
             return self.each(words, |this, node| {
@@ -111,6 +112,13 @@ impl Interpreter {
                 if *what == "none" {
                     limits.disk.free = 0;
                 }
+                Input::Limits(limits)
+            }
+            ("space", "filled") => {
+                let mut limits = NodeLimits::default();
+                limits.disk.level = DiskLevel::Exhausted;
+                limits.disk.free = 0;
+                limits.disk.reserve = 0;
                 Input::Limits(limits)
             }
             ("corrupt", "log") => Input::Damaged(Damage::Entries),

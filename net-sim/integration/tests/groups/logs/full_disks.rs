@@ -243,7 +243,8 @@ fn a_member_installs_a_snapshot_after_brief_read_errors() {
             a.insert(number % 30, "x".repeat(100_000)).await?;
         }
         cluster.reboot(&["c"]).await;
-        let builder = Map::<u64, String>::builder(&cluster.node("c"), "map");
+        let node = cluster.node("c");
+        let builder = Map::<u64, String>::builder(&node, "map");
         let c = builder.with_config(durable()).writer().await?;
         let disk = cluster.control().disk("c");
         while !disk.files().keys().any(|name| name.contains("snapshot-")) {
@@ -289,6 +290,28 @@ fn a_returning_node_downloads_its_snapshots_in_turns() {
         for map in open(cluster.node("c")).await {
             until(|| map.get(&23).is_some_and(|value| value.starts_with('b'))).await;
         }
+        assert_eq!(cluster.control().disk("c").failures(), 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_voter_rejoins_with_a_snapshot_that_fits_only_instead_of_its_copy() {
+    run(3, async |cluster| {
+        let [a, _b, c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        resize(cluster, &["c"], 4);
+        for key in 0..160 {
+            a.insert(key, "x".repeat(50_000)).await?;
+            sleep(SECOND / 10).await;
+        }
+        assert!(c.status().flags.is_left_behind);
+        a.remove_many(24..160).await?;
+        until(|| c.len() == 24).await;
+        until(|| cluster.node("c").metrics().read().not_ready().is_none()).await;
+        // The group has three voters again.
+        cluster.control().crash("a");
+        c.insert(24, String::new()).await?;
         assert_eq!(cluster.control().disk("c").failures(), 0);
         Ok(())
     });
