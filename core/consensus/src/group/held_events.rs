@@ -54,6 +54,8 @@ impl HeldEvents {
             | Event::TransferEnded(_)
             | Event::QuorumLost(_) => WriteId::default(),
             Event::Committed(_)
+            | Event::RestoreFailed(_)
+            | Event::CopyErased
             | Event::Suspended(_)
             | Event::Differs(..)
             | Event::Diverged(..) => return Some(event),

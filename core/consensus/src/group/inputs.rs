@@ -276,6 +276,8 @@ impl GroupMachine {
                 member.raft_mut().review_soon();
             });
         }
+        // A download that resumes must do so before the turn collects its requests and its result.
+        self.with_member(|member, node| member.limit_downloads(now, &node.ctx));
     }
 
     // ---- Connections ----
@@ -500,7 +502,7 @@ impl GroupMachine {
                 let Stage::Replacing(replacement) = &mut self.stage else {
                     unreachable!("a replacement ends only after its job");
                 };
-                if let Some(end) = replacement.stage_finished(node, work.into_outcome())? {
+                if let Some(end) = replacement.stage_finished(now, node, work.into_outcome())? {
                     self.finish_reset(end);
                 }
             }
@@ -531,6 +533,9 @@ impl GroupMachine {
             }
             (JobPurpose::WriteDownload, JobResult::DownloadWritten(part)) => {
                 self.with_member(|member, _| member.on_download_written(now, &part));
+            }
+            (JobPurpose::WriteDownload, JobResult::DownloadFailed(error)) => {
+                self.with_member(|member, _| member.on_download_failed(now, &error));
             }
             (JobPurpose::WriteBackup, JobResult::BackupWritten) => {}
             (JobPurpose::WriteEvents, JobResult::EventsWritten(written)) => {

@@ -3,7 +3,8 @@
 //!
 //! Raft needs the state machine only to apply entries and to take snapshots. A passive member
 //! therefore behaves like a member whose application is indefinitely slow. To compact its log, it
-//! *refreshes* its snapshot: it installs that of another member, although it has the entries.
+//! *refreshes* its snapshot: it installs that of another member, although it has the entries. Any
+//! member does the same if the snapshot that it has installed is corrupt.
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
@@ -12,7 +13,7 @@ use crate::context::Context;
 use crate::events::SyncPoint;
 use crate::generations::DownloadedSwitch;
 use crate::replica::DownloadedSnapshot;
-use crate::snapshots::{CatchUp, CatchUpOutput, Gap};
+use crate::snapshots::{CatchUp, CatchUpOutput, Gap, can_store};
 use crate::{Config, Index, Member, Position, Snapshot};
 
 /// The leader, and the first entry that it can send.
@@ -84,6 +85,20 @@ impl Downloads {
     pub(super) const fn active_mut(&mut self) -> Option<&mut CatchUp> {
         match &mut self.current {
             Download::CatchUp(download) | Download::Refresh(download) => Some(download),
+            Download::Idle | Download::Pending(_) => None,
+        }
+    }
+
+    /// Returns the index of the snapshot that requires a turn. A snapshot whose events or backups
+    /// are not complete yet must not keep the other groups waiting.
+    pub(super) fn saving(&self, ctx: &Context) -> Option<Index> {
+        match &self.current {
+            Download::CatchUp(download) | Download::Refresh(download) => download.saving(),
+            Download::Pending(PendingSnapshot::Install(downloaded, Some(_)))
+                if ctx.disk.is_persistent() && ctx.has_backups() =>
+            {
+                Some(downloaded.position().index)
+            }
             Download::Idle | Download::Pending(_) => None,
         }
     }
@@ -259,6 +274,16 @@ impl Downloads {
         self.pending()?;
         match std::mem::take(&mut self.current) {
             Download::Pending(pending) => Some(pending),
+            _ => None,
+        }
+    }
+
+    /// Returns the size in bytes of a pending snapshot that fits only instead of the member's copy.
+    pub(super) fn oversized_len(&self, ctx: &Context) -> Option<u64> {
+        match self.pending()? {
+            PendingSnapshot::Install(it, _) if !can_store(ctx, &it.snapshot) => {
+                Some(it.snapshot.manifest.len)
+            }
             _ => None,
         }
     }

@@ -238,6 +238,11 @@ impl GroupMember {
         self.downloads.is_catching_up() || self.applier.unrestored().is_some()
     }
 
+    /// Returns whether the member must leave and rejoin, to replace a copy that fills its disk.
+    pub(crate) fn must_rejoin(&self, ctx: &Context) -> bool {
+        self.downloads.oversized_len(ctx).is_some()
+    }
+
     /// Returns whether the stored log or the stored snapshot is known to be damaged.
     fn is_repairing(&self, ctx: &Context) -> bool {
         self.snapshots.is_repairing() || self.repairs.is_rewriting_log(ctx)
@@ -292,8 +297,14 @@ impl GroupMember {
         status.leader = self.raft.leader();
         status.commit = self.raft.commit();
         status.download_percent = downloads.clone().find_map(CatchUp::download_percent);
-        status.oversized_download = downloads.filter_map(CatchUp::oversized_len).max();
-        status.saving = self.snapshots.saving();
+        let oversized = downloads.filter_map(CatchUp::oversized_len);
+        status.oversized_download = oversized
+            .chain(self.downloads.oversized_len(&node.ctx))
+            .max();
+        // The member's own snapshot comes first, because it may free the space for a download.
+        status.saving = (self.snapshots.saving())
+            .or_else(|| self.downloads.saving(&node.ctx))
+            .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();
@@ -408,6 +419,7 @@ impl GroupMember {
             ),
             (node.search.poll_timeout(), "generation search"),
             (self.voter_wait.poll_timeout(now), "minimum of voters"),
+            (self.applier.poll_timeout(), "repeated restore"),
             (self.tick_due_at(now, node), "timer of the state machine"),
             self.downloads.poll_timeout(|| self.wants_snapshot(ctx)),
             match self.switch.download() {

@@ -1,4 +1,4 @@
-//! The stages in which a node replaces its state when it leaves a generation.
+//! The stages in which a node replaces its state when it leaves a generation or an incarnation.
 //!
 //! The node starts a stage only after the previous one has finished, so its driver never has to
 //! delay a write.
@@ -8,6 +8,7 @@
 //! | Switch to another generation | capture, back up, restore, persist |
 //! | Recover from the loss of a quorum | capture, back up, restore, persist |
 //! | Leave a deleted generation | restore |
+//! | Rejoin with a snapshot that fits only instead of the stored copy | restore, erase, persist |
 //!
 //! The node must not vote or acknowledge entries in a generation that it has decided to leave,
 //! because the decision depends on its log and its promises at that time. A [`Replacement`]
@@ -26,17 +27,21 @@ use crate::events::SyncPoint;
 use crate::generations::{DownloadedSwitch, GenerationConfirmation, SwitchReason};
 use crate::node::LocalNode;
 use crate::raft::{Log, Raft};
-use crate::replica::{Capture, FinishedWork, RecoveryStart, Replica, StateOutcome, StateWork};
-use crate::snapshots::{may_replace_snapshot, stage_snapshot};
+use crate::replica::{
+    Capture, FinishedWork, RESTORE_PAUSE, RecoveryStart, Replica, StateOutcome, StateWork,
+};
+use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
 use crate::{
-    Ancestor, Discarded, Entry, Event, Index, ReadError, Recovery, Snapshot, StopReason, Term,
-    Version,
+    Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot, Status,
+    StopReason, StorageError, Term, Version,
 };
 
 /// The state that replaces the member's.
 pub(crate) enum Goal {
     Switch(Box<DownloadedSwitch>),
     Recover(Box<RecoveryStart>),
+    /// A newer snapshot of the same generation, from which the leader has removed the member.
+    Rejoin(Arc<Snapshot>),
     /// The application's initial state.
     Reset(Vec<Bytes>),
 }
@@ -46,9 +51,9 @@ enum ReplacementStage {
     Waiting,
     /// A job holds the state for this replacement.
     Running,
-    /// The backups of the old state are being written.
+    /// The new state is restored once the backups of the old one are durable.
     BackUp(Box<Replica>),
-    /// The snapshot is written once its events are durable.
+    /// The snapshot is written once its events are durable, and it has the turn and the space.
     Persist(SyncPoint, Arc<Snapshot>, Box<Replica>),
 }
 
@@ -60,6 +65,19 @@ pub(crate) enum ReplacementEnd {
     NotReset,
 }
 
+/// Deletes the stored log and snapshot. After a crash, the node continues like a new member.
+fn erase_copy(ctx: &mut Context) {
+    ctx.event(Event::CopyErased);
+    ctx.disk.reset();
+    // Safety: a stale configuration may list the old incarnation, which must not vote without its
+    // log.
+    let incarnation = ctx.next_incarnation();
+    ctx.persist(|hard| {
+        hard.incarnation = incarnation;
+        hard.vote = None;
+    });
+}
+
 /// A replacement of the state that is in progress.
 pub(crate) struct Replacement {
     former: Box<GroupMember>,
@@ -67,11 +85,13 @@ pub(crate) struct Replacement {
     stage: ReplacementStage,
     /// The captured state, if the application must be told about it.
     captured: Option<Vec<Bytes>>,
+    /// The time at which a restore is repeated after a read error.
+    retry_at: Option<Instant>,
 }
 
 impl Replacement {
     pub(crate) fn new(node: &mut LocalNode, mut former: Box<GroupMember>, goal: Goal) -> Self {
-        if !matches!(goal, Goal::Switch(_)) {
+        if !matches!(goal, Goal::Switch(_) | Goal::Rejoin(_)) {
             former.downloads.take_pending();
             former.update_event_target(node);
         }
@@ -80,12 +100,34 @@ impl Replacement {
             goal,
             stage: ReplacementStage::Waiting,
             captured: None,
+            retry_at: None,
         }
     }
 
     /// Returns the member that has left, which still describes the node's log and status.
     pub(crate) fn former(&self) -> &GroupMember {
         &self.former
+    }
+
+    /// Replaces the needs of the former member's snapshots in `status` with those of the new state.
+    pub(crate) fn describe(&self, ctx: &Context, status: &mut Status<'_>) {
+        status.saving = None;
+        status.oversized_download = None;
+        if let ReplacementStage::Persist(_, snapshot, _) = &self.stage
+            && ctx.disk.is_persistent()
+        {
+            if can_store(ctx, snapshot) {
+                status.saving = Some(snapshot.manifest.position.index);
+            } else {
+                status.oversized_download = Some(snapshot.manifest.len);
+                status.flags.is_left_behind = true;
+            }
+        }
+    }
+
+    /// Returns when a failed restore is repeated.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.retry_at.or(self.former.applier.poll_timeout())
     }
 
     /// Lends the state to the next job, if no job holds it. Returns whether it did.
@@ -97,7 +139,11 @@ impl Replacement {
         if self.former.applier.start_restore(now, ctx) {
             return Ok(true);
         }
-        if !matches!(self.stage, ReplacementStage::Waiting) || self.former.replica().is_lent() {
+        // The node has left the members from which it could download that snapshot again.
+        if let Some(damage) = self.former.applier.damage() {
+            return Err(StopReason::Storage(damage.clone()));
+        }
+        if !matches!(self.stage, ReplacementStage::Waiting) || !self.former.applier.has_state() {
             return Ok(false);
         }
         let work = self.first_work(ctx)?;
@@ -111,6 +157,7 @@ impl Replacement {
         let is_durable = ctx.disk.is_persistent();
         let (reports_state, applies_rest, backs_up) = match &self.goal {
             Goal::Reset(initial) => return Ok(StateWork::Reset(initial.clone())),
+            Goal::Rejoin(snapshot) => return Ok(StateWork::Restore(snapshot.clone())),
             // A recovery includes the entries above the commit index, because they may have been
             // acknowledged.
             Goal::Recover(_) => (false, true, false),
@@ -163,6 +210,7 @@ impl Replacement {
     /// state includes entries that are not committed.
     pub(crate) fn stage_finished(
         &mut self,
+        now: Instant,
         node: &mut LocalNode,
         FinishedWork {
             mut replica,
@@ -192,6 +240,15 @@ impl Replacement {
             StateOutcome::Captured { .. } => {
                 failure("the local state cannot be backed up before another generation replaces it")
             }
+            StateOutcome::Restored(
+                _,
+                Err(InstallError::Storage(error @ StorageError::Disk { .. })),
+            ) => {
+                node.ctx.event(Event::RestoreFailed(error));
+                self.retry_at = Some(now + RESTORE_PAUSE);
+                self.stage = ReplacementStage::BackUp(replica);
+                return Ok(None);
+            }
             StateOutcome::Restored(snapshot, result) => {
                 result.map(|()| snapshot).map_err(StopReason::from)
             }
@@ -205,6 +262,9 @@ impl Replacement {
         };
         match restored {
             Ok(snapshot) => {
+                if matches!(self.goal, Goal::Rejoin(_)) {
+                    erase_copy(&mut node.ctx);
+                }
                 let point = node.events.tracker_mut().request_sync();
                 self.stage = ReplacementStage::Persist(point, snapshot, replica);
                 Ok(None)
@@ -224,18 +284,24 @@ impl Replacement {
         now: Instant,
         node: &mut LocalNode,
     ) -> Option<(Box<GroupMember>, Result<(), StopReason>)> {
+        self.retry_at.take_if(|at| *at <= now);
         match std::mem::replace(&mut self.stage, ReplacementStage::Running) {
-            ReplacementStage::BackUp(replica) if node.ctx.has_backups() => {
+            ReplacementStage::BackUp(replica)
+                if node.ctx.has_backups() && self.retry_at.is_none() =>
+            {
                 let work = match &self.goal {
                     Goal::Switch(switch) => StateWork::Restore(switch.downloaded.snapshot.clone()),
                     Goal::Recover(start) => StateWork::Recover(start.clone()),
+                    Goal::Rejoin(snapshot) => StateWork::Restore(snapshot.clone()),
                     Goal::Reset(_) => unreachable!("a reset captures no state"),
                 };
                 let job = work.into_job(replica, false);
                 node.ctx.start_job(JobPurpose::ReplaceState, job);
             }
             ReplacementStage::Persist(point, snapshot, replica)
-                if may_replace_snapshot(&node.ctx, node.events.tracker(), point) =>
+                if may_replace_snapshot(&node.ctx, node.events.tracker(), point)
+                    && can_store(&node.ctx, &snapshot)
+                    && SnapshotTurn::of(&node.ctx).permits(snapshot.manifest.position.index) =>
             {
                 let mut member = self.enter(now, node, &snapshot, *replica);
                 let result = member.record_events(node);
@@ -266,7 +332,7 @@ impl Replacement {
         ctx.disk.snapshot(manifest, true, &mut ctx.outputs);
         let incarnation = match &self.goal {
             Goal::Recover(start) => start.creator.incarnation,
-            Goal::Switch(_) => ctx.next_incarnation(),
+            Goal::Switch(_) | Goal::Rejoin(_) => ctx.next_incarnation(),
             Goal::Reset(_) => unreachable!("a reset enters no generation"),
         };
         node.begin_incarnation(now, incarnation);
@@ -295,7 +361,7 @@ impl Replacement {
         )
     }
 
-    /// Ends the requests of the former member, and reports the change of generation.
+    /// Ends the requests of the former member, and reports the new state.
     fn report(&mut self, now: Instant, node: &mut LocalNode, member: &mut GroupMember) {
         let into = member.generation;
         let former = self.former.replica();
@@ -308,6 +374,13 @@ impl Replacement {
         let (ancestor, reason) = match &self.goal {
             Goal::Switch(switch) => (switch.ancestor, Some(switch.target.reason)),
             Goal::Recover(start) => (Some(start.ancestor), None),
+            Goal::Rejoin(snapshot) => {
+                node.calls.client_mut().continue_as(owner);
+                node.calls.complete(&mut node.ctx);
+                node.ctx
+                    .event(Event::Restored(snapshot.manifest.position.index));
+                return node.report_voting(member.raft.is_voter());
+            }
             Goal::Reset(_) => unreachable!("a reset enters no generation"),
         };
         let event = if let Some(ancestor) = ancestor {

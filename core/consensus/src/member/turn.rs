@@ -13,11 +13,12 @@ use crate::generations::RecoveryDecision;
 use crate::node::{LocalNode, record_deletions};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
-    CatchUp, CatchUpOutput, EventFetch, Gap, download_buffer_len, may_replace_snapshot,
+    CatchUp, CatchUpOutput, DownloadRoom, EventFetch, Gap, SnapshotTurn, can_store,
+    download_buffer_len, may_replace_snapshot,
 };
 use crate::{
-    Ancestor, DiskLevel, Event, Genesis, Index, Job, LIMIT_MIN, Member, Payload, Position,
-    Retention, Snapshot, StopReason,
+    Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Intent, Job, LIMIT_MIN, Manifest,
+    Member, Payload, Position, Retention, Snapshot, StopReason,
 };
 
 impl GroupMember {
@@ -234,18 +235,28 @@ impl GroupMember {
         if let Some(snapshot) = self.downloads.poll_refresh(&mut node.ctx) {
             self.begin_install(now, node, snapshot)?;
         }
-        if self.active_downloads().next().is_some()
-            && !mutant!(node.ctx.config, DownloadSpaceUnchecked)
-        {
-            let room = self
-                .snapshots
-                .download_room(&node.ctx, &self.raft, &self.applier);
-            self.active_downloads()
-                .for_each(|download| download.set_room(now, room));
-        }
+        self.limit_downloads(now, &node.ctx);
         self.write_download(&mut node.ctx);
         self.downloads.send_requests(&mut node.ctx);
         Ok(())
+    }
+
+    /// Passes the free space and the turn to the downloads.
+    pub(crate) fn limit_downloads(&mut self, now: Instant, ctx: &Context) {
+        if self.active_downloads().next().is_some() && !mutant!(ctx.config, DownloadSpaceUnchecked)
+        {
+            let room = self.download_room(ctx);
+            // A refresh needs the log, and a switch needs the stored state until its backup exists.
+            let is_catch_up =
+                self.downloads.catch_up().is_some() && self.switch.download().is_none();
+            let may_erase = room.may_erase && is_catch_up;
+            self.active_downloads()
+                .for_each(|download| download.set_room(now, DownloadRoom { may_erase, ..room }));
+        }
+    }
+
+    fn download_room(&self, ctx: &Context) -> DownloadRoom {
+        self.snapshots.download_room(ctx, &self.raft, &self.applier)
     }
 
     /// Returns the download in this generation, and that of a switch.
@@ -265,11 +276,11 @@ impl GroupMember {
         ctx.start_job(JobPurpose::WriteDownload, Job::WriteDownload(part));
     }
 
-    /// Returns whether this member is passive, and needs another member's snapshot to compact its
-    /// log or to replace a damaged one.
+    /// Returns whether this member needs another member's snapshot, although it has the entries.
+    /// The snapshot replaces a damaged one, or lets a passive member compact its log.
     pub(super) fn wants_snapshot(&self, ctx: &Context) -> bool {
         if !ctx.is_passive || self.applier.unrestored().is_some() {
-            return false;
+            return self.applier.damage().is_some();
         }
         let commit = self.raft.commit();
         let is_repairing = self.snapshots.is_repairing();
@@ -279,6 +290,12 @@ impl GroupMember {
         (is_repairing || self.applier.is_backlogged(ctx) || has_grown)
             && (is_repairing || ctx.members().any(|(_, peer)| !peer.is_standby))
             && ctx.limits.disk.level != DiskLevel::Exhausted
+    }
+
+    /// Returns whether this member installs snapshots at or below its commit index, because it
+    /// cannot take one itself.
+    pub(super) const fn refreshes(&self, ctx: &Context) -> bool {
+        ctx.is_passive || self.applier.damage().is_some()
     }
 
     /// Returns the members that may have a newer snapshot. A passive member never takes one.
@@ -293,7 +310,7 @@ impl GroupMember {
 
     fn start_refresh(&mut self, now: Instant, node: &LocalNode) {
         // A damaged snapshot can be replaced by another member's snapshot at the same index.
-        let stored = self.replica().applied().index.0;
+        let stored = self.applied().index.0;
         let have = Index(stored.saturating_sub(self.snapshots.is_repairing().into()));
         let gap = Gap {
             generation: self.generation,
@@ -345,7 +362,13 @@ impl GroupMember {
     ) -> Result<(), Exit> {
         node.fetch_events(now, self.raft.leader());
         let is_wanted = match &pending {
-            PendingSnapshot::Install(it, _) => self.wants_install(node, it.position().index),
+            PendingSnapshot::Install(it, _) => {
+                let Manifest { position, len, .. } = it.snapshot.manifest;
+                self.wants_install(node, position.index)
+                    && (can_store(&node.ctx, &it.snapshot)
+                        || (position.index > self.raft.commit()
+                            && self.download_room(&node.ctx).fits_after_erasure(len)))
+            }
             PendingSnapshot::Switch(it) => {
                 it.target.is_valid(&scope!(self, now, node), &self.recovery)
             }
@@ -356,17 +379,34 @@ impl GroupMember {
         }
         let has_events = node.events.has_copied(&node.ctx.config);
         match pending {
+            PendingSnapshot::Install(downloaded, _)
+                if !can_store(&node.ctx, &downloaded.snapshot) =>
+            {
+                // Safety: a quorum may depend on this member's vote and its acknowledged entries
+                // until a committed configuration has removed it.
+                let is_removed = self.raft.is_cleared(&node.ctx, Intent::Leaving)
+                    || mutant!(node.ctx.config, LastCopyDeleted);
+                if has_events && is_removed {
+                    return Err(Exit::Replace(Goal::Rejoin(downloaded.snapshot)));
+                }
+                self.downloads
+                    .hold(PendingSnapshot::Install(downloaded, None));
+            }
             PendingSnapshot::Install(downloaded, synced) => {
                 let events = node.events.tracker_mut();
                 let synced = synced.or_else(|| has_events.then(|| events.request_sync()));
-                if synced.is_some_and(|point| may_replace_snapshot(&node.ctx, events, point)) {
+                if synced.is_some_and(|point| may_replace_snapshot(&node.ctx, events, point))
+                    && SnapshotTurn::of(&node.ctx).permits(downloaded.position().index)
+                {
                     self.install(now, node, *downloaded);
                 } else {
                     self.downloads
                         .hold(PendingSnapshot::Install(downloaded, synced));
                 }
             }
-            PendingSnapshot::Switch(switch) if has_events && self.applier.has_state() => {
+            PendingSnapshot::Switch(switch)
+                if has_events && (self.applier.has_state() || self.applier.damage().is_some()) =>
+            {
                 return Err(Exit::Replace(Goal::Switch(switch)));
             }
             PendingSnapshot::Switch(_) => self.downloads.hold(pending),
@@ -382,7 +422,7 @@ impl GroupMember {
         let has_failed = |fetch: &EventFetch| fetch.is_exhausted() || fetch.is_stalled();
         let lacks_events = node.events.pending_fetch().is_some_and(has_failed)
             && !mutant!(ctx.config, PassiveCompactsWithoutEvents);
-        let is_refresh = ctx.is_passive && self.snapshots.should_save(index) && !lacks_events;
+        let is_refresh = self.refreshes(ctx) && self.snapshots.should_save(index) && !lacks_events;
         // An older snapshot would undo entries that are already committed locally.
         let is_newer = index > self.raft.commit() || mutant!(ctx.config, SnapshotOverNewerLog);
         // After its promise, the member must not accept further entries of this generation.
@@ -412,7 +452,7 @@ impl GroupMember {
         let ctx = &mut node.ctx;
         let snapshot = Arc::clone(&downloaded.snapshot);
         // A passive member compacts its log only once the snapshot is durable.
-        let is_refresh = ctx.is_passive && downloaded.position().index <= self.raft.commit();
+        let is_refresh = self.refreshes(ctx) && downloaded.position().index <= self.raft.commit();
         let keeps_log = is_refresh || self.raft.install(ctx, now, &snapshot.manifest);
         self.snapshots
             .save_download(now, ctx, &snapshot, !keeps_log);
@@ -529,6 +569,14 @@ impl GroupMember {
                         .applied(now, self.generation, applied);
                 }
                 self.finish_applying(now, node, true)
+            }
+            StateOutcome::Restored(snapshot, Err(InstallError::Storage(error))) => {
+                self.applier
+                    .read_failed(now, &mut node.ctx, &snapshot, error);
+                if self.applier.damage().is_some() {
+                    self.snapshots.record_damage(&node.ctx);
+                }
+                Ok(())
             }
             StateOutcome::Restored(snapshot, result) => {
                 result?;

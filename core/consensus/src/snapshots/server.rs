@@ -22,8 +22,8 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::cache::SnapshotCache;
-use super::download::DownloadRoom;
 use super::encode::{Destination, EncodedPart, Encoding, SnapshotEncoder};
+use super::room::{DownloadRoom, SnapshotTurn};
 use super::writer::{SnapshotWriter, stage_snapshot};
 use crate::context::{Context, JobPurpose};
 use crate::events::{EventTracker, SyncPoint};
@@ -84,6 +84,8 @@ pub(crate) struct SnapshotServer {
     paused_until: Option<Instant>,
     /// The total size of the log when low space last required a snapshot.
     forced_at: u64,
+    /// Whether a peer with a full disk has requested a snapshot since then.
+    has_full_peer: bool,
     /// See [`Status::saving`](crate::Status::saving).
     saving: Option<Index>,
 }
@@ -109,6 +111,7 @@ impl SnapshotServer {
             retain_from: Index::ZERO,
             paused_until: None,
             forced_at: 0,
+            has_full_peer: false,
             saving: None,
         };
         if let Some(snapshot) = snapshot {
@@ -138,6 +141,10 @@ impl SnapshotServer {
         let lowest = point
             .filter(|_| is_standby)
             .map_or(lowest, |it| it.max(lowest));
+        self.has_full_peer |= ctx
+            .peers
+            .get(&peer)
+            .is_some_and(|it| it.disk != DiskLevel::Normal);
         let is_suitable = |position| position >= lowest && is_continued(log, position);
         if cached.is_some_and(is_suitable) {
             ctx.send(peer, self.cache.manifest(now, peer));
@@ -265,8 +272,6 @@ impl SnapshotServer {
     }
 
     /// Requests a turn for the current snapshot, and returns whether its encoding must wait.
-    ///
-    /// Liveness: the headroom suffices for one snapshot. Several could all fail to complete.
     fn awaits_turn(&mut self, ctx: &Context, events: &EventTracker) -> bool {
         // A snapshot that cannot be published yet must not keep the other groups waiting.
         let can_publish = ctx.has_backups() && !events.is_replaying();
@@ -275,23 +280,20 @@ impl SnapshotServer {
             .writer
             .completing()
             .or(encoding.filter(|_| can_publish));
-        // All groups can write a part before any of them learns that space has become low.
-        let disk = &ctx.limits.disk;
-        let parts_len = disk.groups.saturating_mul(ctx.config.inline_bytes_max);
-        encoding.is_some_and(|index| !can_publish || ctx.limits.turn != Some(index))
-            && (disk.is_tight() || disk.room_for_data() < parts_len)
-            && !mutant!(ctx.config, SnapshotTurnIgnored)
+        let turn = SnapshotTurn::of(ctx);
+        turn != SnapshotTurn::Unneeded
+            && encoding.is_some_and(|index| !can_publish || !turn.permits(index))
     }
 
-    /// Makes the current state a snapshot point if that should free space that the node lacks.
-    /// Returns whether it has done so.
+    /// Makes the current state a snapshot point if that should free space that the node or a peer
+    /// lacks. Returns whether it has done so.
     ///
     /// Liveness: only a snapshot frees the log and the removed data. The size of that data is
-    /// unknown, so any change leads to a snapshot once the node rejects commands.
+    /// unknown, so any change leads to a snapshot once one of the two rejects commands.
     fn force_point(&mut self, now: Instant, ctx: &Context, applier: &mut Applier) -> bool {
         let replica = applier.replica();
         let disk = &ctx.limits.disk;
-        if !disk.is_tight()
+        if !(disk.is_tight() || self.has_full_peer)
             || ctx.is_passive
             || !applier.has_state()
             || !self.writer.should_save(replica.applied().index)
@@ -305,14 +307,15 @@ impl SnapshotServer {
             .encoder
             .growth(log_bytes)
             .min(log_bytes - self.forced_at.min(log_bytes));
-        let is_due =
-            (disk.level != DiskLevel::Normal || disk.is_awaited) && self.paused_until.is_none();
+        let is_due = (disk.level != DiskLevel::Normal || disk.is_awaited || self.has_full_peer)
+            && self.paused_until.is_none();
         if !is_due && growth < disk.reserve / 4 {
             return false;
         }
         let pause = Duration::from_millis(self.encoder.last_len() / BYTES_PER_PAUSE_MILLISECOND);
         self.paused_until = Some(now + FULL_DISK_PAUSE + pause);
         self.forced_at = log_bytes;
+        self.has_full_peer = false;
         applier.replica_mut().freeze();
         true
     }
@@ -330,6 +333,11 @@ impl SnapshotServer {
         DownloadRoom {
             disk: ctx.limits.disk,
             replaced_len: self.cache.latest_len() + log_len + uncommitted,
+            turn: SnapshotTurn::of(ctx),
+            // The copy of a suspended member counts for an earlier incarnation, which this one
+            // cannot remove. A member that the group needs should rather fetch entries.
+            may_erase: !ctx.hard_state().is_suspended
+                && !raft.depends_on_full_disk(ctx, DiskLevel::Exhausted),
         }
     }
 

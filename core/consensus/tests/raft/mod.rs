@@ -16,6 +16,7 @@
 //! | `finish KIND NODES` | Runs the deferred jobs |
 //! | `failjob KIND NODES` | Fails the oldest deferred job |
 //! | `failafter KIND NODES` | Runs the oldest deferred job, and fails the disk in that step |
+//! | `failchunk NODE KIND` | Fails the next read of a downloaded chunk |
 //! | `damage NODE OFFSET [unnoticed]` | Damages a stored event |
 //! | `lose NODE OFFSET` | Declares an event lost |
 //! | `events NODES` | Prints the intact events |
@@ -130,6 +131,9 @@ scripts! {
         a_recovering_member_ignores_its_old_generation
         a_restore_reports_its_calls_before_the_member_stops
         a_switch_waits_for_its_backup
+        each_stored_snapshot_waits_for_its_turn_and_for_space
+        a_switch_repeats_a_restore_after_a_read_error
+        an_unreadable_snapshot_is_read_or_downloaded_again
     }
     membership {
         voters_spread_over_the_zones
@@ -161,6 +165,7 @@ scripts! {
         a_stale_incarnation_does_not_remove_its_successor
         leave
         leave_while_another_voter_is_down
+        leave_of_three_while_another_voter_is_down
         leave_does_not_transfer_leadership_to_an_observer
         leave_does_not_wait_for_the_next_heartbeat
         leave_of_a_learner_of_a_lone_voter
@@ -271,6 +276,7 @@ scripts! {
         a_damaged_voter_returns_as_a_new_member
         a_running_member_rewrites_damaged_data
         full_disks_reject_data_but_not_votes
+        a_full_voter_erases_its_copy_only_after_its_removal
         suspended_voters_wait_for_an_operator
         the_last_voter_is_verified_before_another_leaves
     }
@@ -322,7 +328,7 @@ scripts! {
         a_rolled_back_member_is_served
         a_rolled_back_member_votes_again_once_demoted
         a_rolled_back_store_is_not_counted
-        a_rolled_back_voter_keeps_a_leader_that_cannot_commit
+        a_rolled_back_voter_does_not_keep_a_leader_in_office
         a_rollback_is_detected_despite_a_higher_run_number
         a_store_rolled_back_to_an_earlier_boot
         the_leader_counts_itself_once_its_own_write_is_durable

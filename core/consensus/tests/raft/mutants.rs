@@ -478,6 +478,11 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "-   n1 cannot leave: LastCopy",
     ),
     (
+        Mutant::LastCopyDeleted,
+        "repair/a_full_voter_erases_its_copy_only_after_its_removal",
+        "erases its log before its removal has committed",
+    ),
+    (
         Mutant::LeaversNotReplaced,
         "membership/leave_of_the_only_voter",
         "-   n2 votes",

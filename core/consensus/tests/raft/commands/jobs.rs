@@ -68,7 +68,9 @@ impl Interpreter {
 
     /// `corrupt NODE COUNT` makes a node that is down lose its vote and its last entries.
     /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
-    /// level of a node's disk. `damaged NODES` shows what the nodes know about their damage.
+    /// level of a node's disk. With `tight`, snapshots need a turn, which `turn` grants, and with
+    /// `none`, no snapshot fits. With `filled`, one fits only instead of the node's copy.
+    /// `damaged NODES` shows what the nodes know about their damage.
     pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
         if command == "damaged" {
             return self.each(words, |this, node| {
@@ -102,6 +104,23 @@ impl Interpreter {
             ("space", "normal") => limits(DiskLevel::Normal),
             ("space", "low") => limits(DiskLevel::Low),
             ("space", "exhausted") => limits(DiskLevel::Exhausted),
+            ("space", "tight" | "turn" | "none") => {
+                let machine = self.cluster.machine(node).ok_or("the node is down")?;
+                let mut limits = NodeLimits::default();
+                limits.disk.is_awaited = true;
+                limits.turn = machine.status().saving.filter(|_| *what == "turn");
+                if *what == "none" {
+                    limits.disk.free = 0;
+                }
+                Input::Limits(limits)
+            }
+            ("space", "filled") => {
+                let mut limits = NodeLimits::default();
+                limits.disk.level = DiskLevel::Exhausted;
+                limits.disk.free = 0;
+                limits.disk.reserve = 0;
+                Input::Limits(limits)
+            }
             ("corrupt", "log") => Input::Damaged(Damage::Entries),
             ("corrupt", "snapshot") => Input::Damaged(Damage::Snapshot),
             (_, count) => {
@@ -111,6 +130,25 @@ impl Interpreter {
             }
         };
         self.input(node, [input])
+    }
+
+    /// `failchunk NODE once|corrupt` fails the next read of a downloaded chunk.
+    pub(super) fn fail_chunk(&mut self, words: &[&str]) -> CommandResult {
+        let [node, kind] = words else {
+            return Err("failchunk requires a node, and `once` or `corrupt`".to_owned());
+        };
+        let error = match *kind {
+            "once" => StorageError::Disk {
+                operation: "reading",
+                cause: "scripted".to_owned(),
+            },
+            _ => StorageError::Corrupt {
+                subject: "a chunk".to_owned(),
+                detail: "scripted".to_owned(),
+            },
+        };
+        self.cluster.harness.fail_chunk(&peer(number(node)?), error);
+        Ok(())
     }
 
     /// `damage NODE OFFSET` damages a stored event, and a reader on the node notices that unless

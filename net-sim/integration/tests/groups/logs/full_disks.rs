@@ -1,4 +1,4 @@
-//! Groups whose disks are full.
+//! Groups whose disks are full, or fail during a download.
 
 use std::cell::Cell;
 
@@ -227,6 +227,92 @@ fn the_writers_of_all_voters_share_a_small_volume() {
         };
         try_join_all((0..90).map(|writer| write(writer % 3))).await?;
         assert!(written.iter().all(|it| it.get() > 100), "{written:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_member_installs_a_snapshot_after_brief_read_errors() {
+    run(3, async |cluster| {
+        let [a, _b, _c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        cluster.control().crash("c");
+        // The small volumes make the other members compact their logs.
+        resize(cluster, &["a", "b"], 32);
+        for number in 0..90 {
+            a.insert(number % 30, "x".repeat(100_000)).await?;
+        }
+        cluster.reboot(&["c"]).await;
+        let node = cluster.node("c");
+        let builder = Map::<u64, String>::builder(&node, "map");
+        let c = builder.with_config(durable()).writer().await?;
+        let disk = cluster.control().disk("c");
+        while !disk.files().keys().any(|name| name.contains("snapshot-")) {
+            sleep(SECOND / 1_000).await;
+        }
+        disk.set_faults(DiskFaults::default().with_read_error_ppm(1_000_000));
+        sleep(3 * SECOND).await;
+        assert!(disk.failures() > 0 && c.is_empty());
+        disk.set_faults(DiskFaults::default());
+        c.insert(30, String::new()).await?;
+        assert_eq!(c.len(), 31);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_returning_node_downloads_its_snapshots_in_turns() {
+    run(3, async |cluster| {
+        resize(cluster, &MEMBERS, 15);
+        let open = async |node| {
+            let open = |number| {
+                let builder = Map::<u64, String>::builder(&node, format!("map-{number}"));
+                builder.with_config(durable()).writer()
+            };
+            try_join_all((0..4).map(open)).await.unwrap()
+        };
+        let [maps, _b, _c] = cluster.on_each(MEMBERS, open).await;
+        sleep(20 * SECOND).await;
+        let write = async |letter: &str| {
+            for key in 0..24 {
+                for map in &maps {
+                    while map.insert(key, letter.repeat(100_000)).await.is_err() {
+                        sleep(SECOND).await;
+                    }
+                }
+            }
+            sleep(20 * SECOND).await;
+        };
+        write("a").await;
+        cluster.control().crash("c");
+        write("b").await;
+        cluster.reboot(&["c"]).await;
+        for map in open(cluster.node("c")).await {
+            until(|| map.get(&23).is_some_and(|value| value.starts_with('b'))).await;
+        }
+        assert_eq!(cluster.control().disk("c").failures(), 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_voter_rejoins_with_a_snapshot_that_fits_only_instead_of_its_copy() {
+    run(3, async |cluster| {
+        let [a, _b, c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        resize(cluster, &["c"], 4);
+        for key in 0..160 {
+            a.insert(key, "x".repeat(50_000)).await?;
+            sleep(SECOND / 10).await;
+        }
+        assert!(c.status().flags.is_left_behind);
+        a.remove_many(24..160).await?;
+        until(|| c.len() == 24).await;
+        until(|| cluster.node("c").metrics().read().not_ready().is_none()).await;
+        // The group has three voters again.
+        cluster.control().crash("a");
+        c.insert(24, String::new()).await?;
+        assert_eq!(cluster.control().disk("c").failures(), 0);
         Ok(())
     });
 }
