@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use smalti::PeerId;
+use smalti::admin::Operation;
 
 /// The number of different arguments. It is a multiple of the length of each list of choices.
 pub(super) const ARGUMENTS: u8 = 120;
@@ -38,7 +40,7 @@ actions! {
     GroupCall {
         Writer, TwoWriters, OnlineWriter, Reader, Client, JoinOnly, OtherSettings, WrongKeyType,
         WrongValueType, Host, DropHandle, DropAll, Leave, LeaveAll, Delete, Recreate, Transfer,
-        Inspect, OpenUnrelated,
+        Inspect, OpenUnrelated, Forget, Command,
     }
 }
 
@@ -70,7 +72,7 @@ pub(super) enum StepAction {
     Guest(GuestCall),
 }
 
-/// The commands with which the guest calls `Admin::operate`.
+/// The commands with which a node calls `Admin::operate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AdminCommand {
     Delete,
@@ -78,6 +80,21 @@ pub(super) enum AdminCommand {
     Create,
     TransferLeadership,
     Remove,
+    Forget,
+}
+
+impl AdminCommand {
+    /// Returns the operation, which concerns the `other` voter if it requires one.
+    pub(super) const fn operation(self, other: PeerId) -> Operation {
+        match self {
+            Self::Delete => Operation::Delete,
+            Self::Recover => Operation::Recover,
+            Self::Create => Operation::Create,
+            Self::TransferLeadership => Operation::TransferLeadership,
+            Self::Remove => Operation::Remove(other),
+            Self::Forget => Operation::Forget,
+        }
+    }
 }
 
 /// The argument of a step. An action interprets it with one or two of these methods.
@@ -85,6 +102,9 @@ pub(super) enum AdminCommand {
 pub(super) struct Argument(pub(super) u8);
 
 impl Argument {
+    /// Makes the guest send `Forget` to node 0.
+    pub(super) const FORGET_AT_MEMBER: Self = Self(17);
+
     fn choose<T: Copy, const N: usize>(self, choices: [T; N]) -> T {
         choices[usize::from(self.0) % N]
     }
@@ -121,8 +141,8 @@ impl Argument {
     }
 
     pub(super) fn admin_command(self) -> AdminCommand {
-        use AdminCommand::{Create, Delete, Recover, Remove, TransferLeadership};
-        self.choose([Delete, Recover, Create, TransferLeadership, Remove])
+        use AdminCommand::{Create, Delete, Forget, Recover, Remove, TransferLeadership};
+        self.choose([Delete, Recover, Create, TransferLeadership, Remove, Forget])
     }
 
     /// Selects whether a process drops its pending calls and its leases together with its handles.
@@ -132,7 +152,7 @@ impl Argument {
 
     /// Selects whether the guest sends an admin command to its own node or to node 0.
     pub(super) const fn targets_own_node(self) -> bool {
-        self.variant() < 2
+        self.0 / 6 % 3 < 2
     }
 }
 
@@ -217,6 +237,11 @@ fn describe_group_call(call: GroupCall, argument: Argument, handle: &str) -> Str
         }
         GroupCall::Transfer => format!("{handle}.transfer_leadership(None)"),
         GroupCall::Inspect => "network.list_groups(), admin.inspect(n0)".to_owned(),
+        GroupCall::Forget => "groups.forget(group)".to_owned(),
+        GroupCall::Command => format!(
+            "admin.operate(next_node, Operation::{:?})",
+            argument.admin_command()
+        ),
         GroupCall::OpenUnrelated => "drop(Map::builder(\"unrelated\").writer())".to_owned(),
     }
 }

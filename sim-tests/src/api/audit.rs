@@ -332,6 +332,8 @@ impl AppProcess {
         let result = match status.conflict {
             Some(conflict) => member.resolve(conflict.active),
             None if status.quorum_lost.is_some() => member.recover(),
+            // The command is refused unless all copies are lost.
+            None if self.network.admin().create(member.group_id()).is_ok() => Ok(()),
             None => return Ok(()),
         };
         self.journal().coverage.reach(OPERATOR_NEEDED);

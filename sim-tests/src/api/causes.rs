@@ -6,7 +6,7 @@ use smalti::ErrorKind;
 use smalti::collections::Stopped;
 
 use super::actions::NodeAction;
-use super::context::FAILOVER;
+use super::context::{ADMIN_TIMEOUT, FAILOVER};
 use super::excuses::Finding;
 use super::journal::{
     CallFailure, CallRecord, CallResult, Declaration, HandleIndex, HandleRecord, HandleRole,
@@ -40,6 +40,9 @@ impl Journal {
         if self.process(call.process).is_guest {
             // The lack of credentials explains every error and every wait.
             return Ok(None);
+        }
+        if let Some(command) = self.command_of(call) {
+            return self.check_command(command);
         }
         match &call.result {
             CallResult::Failed(failure) => self.check_failure(call, failure),
@@ -100,6 +103,7 @@ impl Journal {
             .handle
             .is_some_and(|it| self.handle(it).role == HandleRole::Client);
         Some(match call.method {
+            _ if self.command_of(call).is_some() => ADMIN_TIMEOUT + FAILOVER,
             Method::OpenOnline | Method::Acquire | Method::Watch => return None,
             Method::Open | Method::Read if is_client => timeout,
             // This is the query timeout.
@@ -114,7 +118,7 @@ impl Journal {
             }
             Method::Host => Duration::ZERO,
             Method::Transfer | Method::FutileTransfer => TRANSFER_TIMEOUT,
-            Method::Inspect | Method::Admin(_) => Duration::from_secs(30),
+            Method::Inspect | Method::Admin(_) => ADMIN_TIMEOUT,
             Method::Write | Method::Removal | Method::Delete => 2 * timeout,
             // These calls first wait for the previous command of the session.
             Method::TryAcquire | Method::Release => 4 * timeout,

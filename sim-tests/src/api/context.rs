@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use smalti::ErrorKind;
 
-use super::actions::NodeAction;
+use super::actions::{AdminCommand, NodeAction};
 use super::journal::{
     CallRecord, CallResult, Declaration, FaultRecord, HandleIndex, HandleRecord, HandleRole,
     Journal, Method, Period, ProcessIndex, Stamp,
@@ -15,6 +15,8 @@ use super::world::{Credential, Subject};
 /// The time after a fault in which it can still cause errors. A node replaces a dead connection
 /// after its idle timeout at the latest, and elections take less time.
 pub(super) const FAILOVER: Duration = Duration::from_secs(10);
+/// The time for which a member tries to commit an admin command.
+pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of `bootstrap_wait`, for which a bootstrap peer without a disk creates no group.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(15);
 /// The time after which the bootstrap peers forget the unreachable members of an in-memory group.
@@ -26,6 +28,9 @@ impl Journal {
     pub(super) fn effective_period(&self, call: &CallRecord) -> Period {
         if call.result == CallResult::Succeeded || call.is_refused() {
             return call.period;
+        }
+        if self.command_of(call).is_some() {
+            return call.period.extended(ADMIN_TIMEOUT);
         }
         let node = self.process(call.process).node;
         call.period
@@ -82,6 +87,12 @@ impl Journal {
         let sessions = self.calls.iter().filter(ends_session);
         let departures = self.effective_calls(Method::Leave, period).chain(sessions);
         let departures = departures.filter(|call| call.process == process);
+        let erasures = self.forced_commands().filter(|(record, call)| {
+            record.command == AdminCommand::Forget
+                && record.target == self.process(process).node
+                && self.effective_period(call).overlaps(period)
+        });
+        let departures = departures.chain(erasures.map(|(_, call)| call));
         departures.map(|call| call.period.from).min()
     }
 

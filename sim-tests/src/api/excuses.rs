@@ -42,19 +42,27 @@ impl Journal {
             return None;
         }
         let mut faults = self.untolerated_faults();
-        if faults.any(|fault| fault.period.from <= period.until) {
+        if faults.any(|fault| fault.period.from <= period.until) || self.is_forced(period) {
             return Some(LOST_MAJORITY);
         }
         self.excuse_wrong_type(Declaration::WrongKeyType, period)
             .filter(|_| !self.setup.is_durable)
     }
 
+    /// Returns whether an operator may have risked a loss by the end of `period`.
+    fn is_forced(&self, period: Period) -> bool {
+        self.forced_commands()
+            .any(|(_, call)| call.period.from <= period.until)
+    }
+
+    pub(super) fn excuse_failover(&self, period: Period) -> Option<Excuse> {
+        self.is_disturbed(period).then_some(FAILOVER)
+    }
+
     /// Returns the excuse for a group that was unavailable at some time in `period`.
     pub(super) fn excuse_outage(&self, period: Period) -> Option<Excuse> {
-        if self.is_disturbed(period) {
-            return Some(FAILOVER);
-        }
-        self.excuse_loss(period)
+        self.excuse_failover(period)
+            .or_else(|| self.excuse_loss(period))
             .or_else(|| self.excuse_wrong_type(Declaration::WrongKeyType, period))
     }
 
@@ -80,6 +88,7 @@ impl Journal {
         let mut faults = self.untolerated_faults();
         let may_be_split =
             faults.any(|fault| can_split(fault) && fault.period.from <= period.until);
-        self.excuse_loss(period).filter(|_| may_be_split)
+        self.excuse_loss(period)
+            .filter(|_| may_be_split || self.is_forced(period))
     }
 }

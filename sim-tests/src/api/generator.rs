@@ -7,7 +7,9 @@ use rand_chacha::ChaCha8Rng;
 use smalti_sim::rng::{Streams, below};
 
 use super::WorldKind;
-use super::actions::{ARGUMENTS, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction};
+use super::actions::{
+    ARGUMENTS, Argument, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction,
+};
 use super::world::{
     Credential, NodeSettings, PermanentFault, Protection, Subject, World, WorldSetup, WorldStep,
 };
@@ -173,11 +175,9 @@ fn share_of(action: StepAction, setup: &WorldSetup) -> u64 {
         StepAction::Map(MapCall::InsertLarge) if setup.has_small_disks => 100,
         StepAction::Map(MapCall::InsertLarge) => 5,
         // The guest could then create the group first.
-        StepAction::Group(GroupCall::Delete | GroupCall::Recreate)
-            if setup.guest == Some(Credential::Ticket) =>
-        {
-            0
-        }
+        StepAction::Group(
+            GroupCall::Delete | GroupCall::Recreate | GroupCall::Forget | GroupCall::Command,
+        ) if setup.guest == Some(Credential::Ticket) => 0,
         // A deletion or a stopped member ends what the other steps have built up.
         StepAction::Group(GroupCall::Delete | GroupCall::Recreate) => 25,
         StepAction::Group(GroupCall::WrongKeyType) => 10,
@@ -263,6 +263,17 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         }
     }
     steps.truncate(STEPS_MAX - 1);
+    // A member that has just restarted cannot check a ticket yet.
+    if setup.guest == Some(Credential::Ticket) && dice.percent(25) {
+        let forget = WorldStep {
+            argument: Argument::FORGET_AT_MEMBER.0,
+            ..WorldStep::new(setup.nodes.len() - 1, StepAction::Guest(GuestCall::Operate))
+        };
+        let position = dice.below(steps.len());
+        let restart = WorldStep::new(0, StepAction::Node(NodeAction::Shutdown));
+        steps.splice(position..position, [restart, forget]);
+        steps.truncate(STEPS_MAX - 1);
+    }
     // The other steps of a guest matter most before this one.
     if setup.guest.is_some() && dice.percent(40) {
         let position = steps.len() - dice.below(steps.len() / 2);

@@ -72,6 +72,8 @@ impl AppProcess {
             }
             GroupCall::Transfer => return self.transfer_leadership(argument).await,
             GroupCall::Inspect => return self.inspect().await,
+            GroupCall::Forget => return self.forget_copy().await,
+            GroupCall::Command => return self.command(argument).await,
             GroupCall::OpenUnrelated => return self.open_unrelated().await,
         };
         self.open(request).await.map(drop)

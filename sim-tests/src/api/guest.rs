@@ -1,10 +1,10 @@
 //! The calls with which a node that lacks a credential tries to use or to disturb the group.
 
-use smalti::admin::Operation;
 use smalti::collections::Map;
 use smalti::{Error, ErrorKind};
+use smalti_core::internal::OperationRefused;
 
-use super::actions::{AdminCommand, Argument, GuestCall};
+use super::actions::{Argument, GuestCall};
 use super::engine::LOWERED_GROUPS_MAX;
 use super::handles::{HandleNeed, NAME, PREFIX};
 use super::journal::{Declaration, Method};
@@ -13,6 +13,7 @@ use super::world::Credential;
 
 pub(super) const COMMAND_ACCEPTED: &str = "the guest's own member accepted an admin command";
 pub(super) const COMMAND_DENIED: &str = "a member denied an admin command of the guest";
+pub(super) const FORGET_DENIED: &str = "a stopped member denied `forget` to the guest";
 pub(super) const BACKUP_DENIED: &str = "a member denied a backup to the guest";
 
 impl AppProcess {
@@ -40,8 +41,6 @@ impl AppProcess {
             }
             // The guest's groups would become legitimate, and would then use up its own limit too.
             GuestCall::ReceiveCredentials if self.journal().has_guest_groups => Ok(()),
-            // The guest's own generation requires no tickets, so it could not open the real one.
-            GuestCall::ReceiveCredentials if self.may_have_created_without_ticket() => Ok(()),
             GuestCall::ReceiveCredentials => {
                 let mut journal = self.journal();
                 journal.admitted = Some(journal.stamp());
@@ -51,23 +50,10 @@ impl AppProcess {
         }
     }
 
-    fn may_have_created_without_ticket(&self) -> bool {
-        let creation = Method::Admin(Some(AdminCommand::Create));
-        let journal = self.journal();
-        let mut calls = journal.calls.iter();
-        self.lacks(Credential::Ticket) && calls.any(|it| it.method == creation && !it.is_refused())
-    }
-
     async fn operate(&self, argument: Argument) -> Result<(), Error> {
         let member = self.journal().peer_of(0);
         let command = argument.admin_command();
-        let operation = match command {
-            AdminCommand::Delete => Operation::Delete,
-            AdminCommand::Recover => Operation::Recover,
-            AdminCommand::Create => Operation::Create,
-            AdminCommand::TransferLeadership => Operation::TransferLeadership,
-            AdminCommand::Remove => Operation::Remove(member),
-        };
+        let operation = command.operation(member);
         let mut group = self
             .journal()
             .group
@@ -92,6 +78,9 @@ impl AppProcess {
                 "a member accepts the guest's command {command:?}"
             )),
             Ok(()) => self.journal().coverage.reach(COMMAND_ACCEPTED),
+            Err(error) if error.downcast_ref() == Some(&OperationRefused::CannotCheckTickets) => {
+                self.journal().coverage.reach(FORGET_DENIED);
+            }
             Err(error) => self.count_denial(error, COMMAND_DENIED),
         }
         result

@@ -158,11 +158,31 @@ impl AppProcess {
         if !self.lacks(Credential::Ticket) {
             self.add_ticket()?;
         }
+        // The guest may have created a generation that requires no tickets.
+        let group = self.journal().group;
+        if let Some(group) = group.filter(|_| self.has_just_been_admitted()) {
+            self.network.groups().forget(group).await?;
+        }
         // A group that requires tickets has no passive members.
         if self.run.setup.is_durable && !self.is_guest && self.was_member() {
+            if self.run.setup.guest.is_some() {
+                // The guest can use this time to send commands to a member that is not running.
+                sleep(Duration::from_secs(2)).await;
+            }
             self.open(OpenRequest::of(HandleRole::Writer)).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether this is the first process of a former guest that had no ticket.
+    fn has_just_been_admitted(&self) -> bool {
+        let journal = self.journal();
+        let previous = journal.processes[..self.index.0]
+            .iter()
+            .rfind(|it| it.node == self.node);
+        self.run.setup.guest == Some(Credential::Ticket)
+            && !self.is_guest
+            && previous.is_some_and(|it| it.is_guest)
     }
 
     fn was_member(&self) -> bool {

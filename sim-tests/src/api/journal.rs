@@ -14,6 +14,7 @@ use smalti_sim::Coverage;
 use super::actions::{AdminCommand, NodeAction};
 use super::leases::model::LeaseRecords;
 use super::map::model::MapRecords;
+use super::operator::CommandRecord;
 use super::world::WorldSetup;
 
 /// The position of an event in a run.
@@ -223,6 +224,7 @@ pub(super) struct Journal {
     pub(super) calls: Vec<CallRecord>,
     pub(super) faults: Vec<FaultRecord>,
     pub(super) deletions: Vec<DeletionRecord>,
+    pub(super) commands: Vec<CommandRecord>,
     /// The id of the group, once a member has opened it.
     pub(super) group: Option<GroupId>,
     /// Whether the guest has opened further groups under the hosted prefix.

@@ -10,6 +10,7 @@
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
 //! | `groups`, `map`, `leases`, `guest` | The calls of each feature, and its model |
+//! | `operator` | The admin commands and `forget`, and their oracle |
 //! | `journal`, `context` | What the application has done and seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
 //! | `excuses`, `defects` | The failures that the oracles accept |
@@ -29,6 +30,7 @@ mod handles;
 mod journal;
 mod leases;
 mod map;
+mod operator;
 mod process;
 #[cfg(test)]
 mod tests;
@@ -111,6 +113,8 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
+        | Mutant::AvailableCopyErased
+        | Mutant::DroppedWriterLeaves
         | Mutant::UsedMemberRestarted
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
@@ -120,7 +124,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ClientAcquiresInMemory
         | Mutant::FencingTokenReused
         | Mutant::WaiterOvertakes => Some("api-leases"),
-        Mutant::TicketNotRequired | Mutant::TombstoneEndsRegistration => Some("api-guest"),
+        Mutant::TicketNotRequired | Mutant::UncheckedTicketAccepted => Some("api-guest"),
         _ => None,
     }
 }
@@ -159,12 +163,15 @@ impl WorldKind {
             points.extend([
                 guest::COMMAND_ACCEPTED,
                 guest::COMMAND_DENIED,
+                guest::FORGET_DENIED,
                 guest::BACKUP_DENIED,
             ]);
         } else {
             points.extend([
                 audit::OPERATOR_NEEDED,
                 audit::MINORITY_FAILED,
+                operator::COPY_FORGOTTEN,
+                operator::GROUP_DELETED,
                 audit::NOTHING_REMAINED,
                 faults::ROLLED_BACK,
             ]);

@@ -668,7 +668,7 @@ fn another_requirement_of_tickets_restarts_no_member_with_data() {
         };
         let mut supervisor = MemberSupervisor::default();
         let passive = request(0, Joiner::Store, settings(Op::Store, &config));
-        for input in [passive, Input::Started, Input::Status { has_data: true }] {
+        for input in [passive, Input::Started, Input::Status(CopyState::Available)] {
             supervisor.handle(GROUP, input);
         }
         supervisor.poll_output();

@@ -2,8 +2,8 @@
 //!
 //! The command uses no plan, because a node does not report a group that it cannot run.
 
-use smalti::admin::Operation;
 use smalti::PeerId;
+use smalti::admin::Operation;
 
 use super::credentials::{Credentials, explain};
 use super::plan::list;
@@ -28,7 +28,9 @@ pub(super) async fn forget(
     let group = options.group;
     let selector = Selector::parse(group, options.credentials).map_err(Failure::Impossible)?;
     let name = selector.key_name(&observer.claims().await);
-    let credentials = options.credentials.of(selector.id, &name.map_err(Failure::Impossible)?);
+    let credentials = options
+        .credentials
+        .of(selector.id, &name.map_err(Failure::Impossible)?);
     let node = find_node(&observer.observe().await, options.node).map_err(Failure::Impossible)?;
     let short = node.short();
     print_line(&format!(

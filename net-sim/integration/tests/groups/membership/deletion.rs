@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use smalti_base::Mutant;
 use smalti_core::admin::Operation;
+use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::Stopped;
 use smalti_core::internal::OperationRefused;
 use smalti_core::tickets::{Ticket, TicketValidator};
@@ -12,14 +13,14 @@ use super::{AnyTicket, Numbers, NumbersWriter, SHOP, Shop, ShopSetup, durable, r
 
 /// The node that sends the admin commands. It never opens the map.
 const OPERATOR: &str = "shop-2";
-const MEMBERS: [&str; 3] = ["shop-0", "shop-3", "shop-4"];
-const FIVE: ShopSetup = ShopSetup {
+pub(super) const MEMBERS: [&str; 3] = ["shop-0", "shop-3", "shop-4"];
+pub(super) const FIVE: ShopSetup = ShopSetup {
     replicas: 5,
     ..SHOP
 };
 
 /// Sends an admin command for the map `tenant` to `member`.
-async fn operate(shop: &Shop, member: &str, operation: Operation) -> Result<(), Error> {
+pub(super) async fn operate(shop: &Shop, member: &str, operation: Operation) -> Result<(), Error> {
     let credentials = durable().credentials("tenant", shop.group(member, "tenant").unwrap().group);
     let operator = shop.node(OPERATOR);
     let member = shop.node(member).local().id();
@@ -32,8 +33,15 @@ async fn operate(shop: &Shop, member: &str, operation: Operation) -> Result<(), 
     shop.on(OPERATOR, command).await
 }
 
+/// Opens the map without waiting until it is online.
+pub(super) async fn join(shop: &Shop, host: &str, config: CollectionConfig) -> NumbersWriter {
+    let node = shop.node(host);
+    let builder = Numbers::builder(&node, "tenant").with_config(config);
+    builder.writer().await.unwrap()
+}
+
 /// Opens the map on its three members, and writes one key.
-async fn open_tenant(shop: &Shop) -> Vec<NumbersWriter> {
+pub(super) async fn open_tenant(shop: &Shop) -> Vec<NumbersWriter> {
     let maps = join_all(MEMBERS.map(|host| shop.open(host, "tenant", durable()))).await;
     maps[0].insert(1, 1).await.unwrap();
     shop.sleep(5).await;
@@ -89,6 +97,93 @@ fn a_member_that_has_missed_nine_deletions_and_recoveries_rejoins() {
         shop.sleep(10).await;
         let returned = shop.open("shop-4", "tenant", durable()).await;
         assert_eq!((returned.get(&1), returned.get(&2)), (None, Some(2)));
+    });
+}
+
+#[test]
+fn a_member_that_has_missed_forty_deletions_changes_nothing_and_rejoins_after_forget() {
+    run(FIVE, async |shop| {
+        let mut map = open_tenant(shop).await.remove(0);
+        shop.pods.kill(["shop-4"]);
+        for _ in 0..40 {
+            shop.delete("shop-0", &map).await.unwrap();
+            map = shop.open("shop-0", "tenant", durable()).await;
+        }
+        let current = map.status().generation;
+        shop.pods.start(["shop-4"]);
+        shop.sleep(10).await;
+        let stale = join(shop, "shop-4", durable()).await;
+        shop.sleep(60).await;
+        assert!(stale.status().quorum_lost.is_some());
+        assert!(map.status().is_online && map.is_empty());
+        assert_eq!(map.status().generation, current);
+
+        operate(shop, "shop-4", Operation::Forget).await.unwrap();
+        let returned = shop.open("shop-4", "tenant", durable()).await;
+        assert_eq!((returned.status().generation, returned.len()), (current, 0));
+    });
+}
+
+#[test]
+fn the_commands_of_a_node_without_a_ticket_have_no_effect_once_it_receives_one() {
+    const GUEST: &str = "shop-1";
+    let setup = ShopSetup {
+        on_start: |network, replica| {
+            if replica.name() != GUEST {
+                let ticket = Ticket::new(AnyTicket.class(), vec![1]);
+                network.discovery().add_ticket(ticket).unwrap();
+            }
+            None
+        },
+        ..FIVE
+    };
+    run(setup, async |shop| {
+        let reopen = async |host| join(shop, host, durable().require_ticket(AnyTicket)).await;
+        let maps = join_all(MEMBERS.map(reopen)).await;
+        maps[0].insert(1, 1).await.unwrap();
+        shop.sleep(5).await;
+        let member = shop.node("shop-0").local().id();
+        let run_all_commands = async || {
+            let mut accepted = Vec::new();
+            for operation in [
+                Operation::Delete,
+                Operation::Forget,
+                Operation::Create,
+                Operation::Recover,
+                Operation::TransferLeadership,
+                Operation::Remove(member),
+                Operation::Resolve(maps[0].status().generation.unwrap()),
+                Operation::Delete,
+                Operation::Create,
+            ] {
+                let _own = join(shop, GUEST, durable()).await;
+                shop.sleep(3).await;
+                if operate(shop, GUEST, operation).await.is_ok() {
+                    accepted.push(operation);
+                }
+            }
+            accepted
+        };
+        assert_eq!(run_all_commands().await, [Operation::Forget]);
+        // While the members are down, the guest can create and delete generations.
+        shop.pods.kill(MEMBERS);
+        shop.pods.start(["shop-0"]);
+        shop.sleep(100).await;
+        assert!(run_all_commands().await.contains(&Operation::Delete));
+
+        shop.pods.start(["shop-3", "shop-4"]);
+        shop.add_ticket(GUEST);
+        shop.sleep(5).await;
+        join_all(MEMBERS.map(reopen)).await;
+        for host in MEMBERS {
+            shop.sleep(20).await;
+            shop.pods.kill([host]);
+            shop.pods.start([host]);
+            shop.sleep(5).await;
+            let map = reopen(host).await;
+            map.online().await.unwrap();
+            assert_eq!(map.get(&1), Some(1));
+        }
     });
 }
 

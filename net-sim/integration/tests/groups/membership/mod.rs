@@ -13,6 +13,8 @@ mod passive;
 #[cfg(feature = "long")]
 mod readiness;
 #[cfg(feature = "long")]
+mod removal;
+#[cfg(feature = "long")]
 mod tickets;
 
 use std::cell::RefCell;
