@@ -17,7 +17,7 @@ use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::streams::{Json, Start};
 use smalti_core::tickets::{
-    Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketValidator,
+    Expiration, Holder, InvalidTicket, Ticket, TicketClass, TicketPredicate, TicketValidator,
 };
 use smalti_core::{GroupKey, Network, NetworkBuilder, StreamConsumer, StreamProducer};
 use smalti_discovery::paths::Reachability;
@@ -117,6 +117,13 @@ impl Party {
             config = config.with_write_secret(write_key());
         }
         config
+    }
+
+    /// Returns the configuration of a member, which must require tickets, but accepts any ticket.
+    fn member_config(self) -> CollectionConfig {
+        let accepts = |_: &[u8], _: &Holder<'_>| true;
+        let validator = TicketPredicate::new(Staff.class(), accepts);
+        self.config().require_ticket(validator)
     }
 }
 
@@ -310,14 +317,14 @@ async fn perform(
         }
         "Open a reader of the collection" => {
             let prices = Map::<u8, u8>::builder(network, PRICES)
-                .with_config(party.config())
+                .with_config(party.member_config())
                 .reader()
                 .await?;
             until(|| prices.contains_key(&0)).await
         }
         "Write to the collection" => {
             let prices = Map::<u8, u8>::builder(network, PRICES)
-                .with_config(party.config())
+                .with_config(party.member_config())
                 .online_writer()
                 .await?;
             prices.insert(1, 1).await?;
@@ -335,7 +342,7 @@ async fn perform(
         }
         "Delete the collection" => {
             let obsolete = Map::<u8, u8>::builder(network, OBSOLETE)
-                .with_config(party.config())
+                .with_config(party.member_config())
                 .writer()
                 .await?;
             obsolete.delete().await?;

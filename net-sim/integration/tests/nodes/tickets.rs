@@ -134,12 +134,17 @@ fn renewal_keeps_subscription_and_expiry_ends_it() {
     });
 }
 
-/// A misconfigured member that requires no tickets is connected both to the other members and to a
-/// node without a ticket. The other members must not admit that node, even though the misconfigured
-/// member forwards information about it.
+/// A misconfigured member that accepts any ticket is connected both to the other members and to a
+/// node without a valid one. The other members must not admit that node, even though the
+/// misconfigured member forwards information about it.
 #[cfg(feature = "long")]
 #[test]
 fn node_without_ticket_is_not_admitted_through_lax_member() {
+    fn lax(network: &Network) -> smalti_core::collections::CollectionBuilder<'_, Map<String, u32>> {
+        let validator = smalti_core::tickets::TicketPredicate::new(PASS, |_, _| true);
+        let config = CollectionConfig::default().require_ticket(validator);
+        Map::builder(network, GUARDED_MAP).with_config(config)
+    }
     check(2, |seed| {
         let strict = |network: Network| async move {
             let local = network.local().id();
@@ -162,7 +167,7 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
             .service("lax", |network| async move {
                 let own = pass(&network, network.local().id(), Duration::from_secs(9_999));
                 network.discovery().add_ticket(own)?;
-                let map = Map::<String, u32>::reader(&network, GUARDED_MAP).await?;
+                let map = lax(&network).reader().await?;
                 std::future::pending::<()>().await;
                 drop(map);
                 Ok(())
@@ -171,7 +176,10 @@ fn node_without_ticket_is_not_admitted_through_lax_member() {
                 // Start late. Otherwise this node might create the collection, and the others would
                 // wait for it.
                 network.clock().sleep(Duration::from_secs(10)).await;
-                let map = Map::<String, u32>::writer(&network, GUARDED_MAP).await?;
+                network
+                    .discovery()
+                    .add_ticket(Ticket::new(PASS, "forged"))?;
+                let map = lax(&network).writer().await?;
                 let inserted = map.insert("late".to_owned(), 1).await;
                 assert!(inserted.is_err(), "the node without a ticket was admitted");
                 Ok(())

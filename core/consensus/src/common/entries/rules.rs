@@ -123,7 +123,7 @@ pub enum Difference {
         /// The release that the group uses.
         uses: u16,
     },
-    /// Only one of this node and the group requires tickets.
+    /// This node disagrees with the other node or the stored group on whether tickets are required.
     Tickets {
         /// Whether this node requires them.
         ours: bool,
@@ -195,13 +195,15 @@ impl fmt::Display for Difference {
                 "the group uses rules release {uses}, but the other node only supports up to \
                  {knows}; upgrade that node"
             ),
-            Self::Tickets { ours: true } => f.write_str(
-                "this node requires tickets, but the group was created without them; remove \
-                 require_ticket, or copy the data to a new group",
-            ),
-            Self::Tickets { ours: false } => f.write_str(
-                "this node requires no tickets, but the group was created with them; add \
-                 require_ticket, or copy the data to a new group",
+            Self::Tickets { ours } => write!(
+                f,
+                "this node {}, unlike the other node or the stored group; a group's requirement \
+                 is fixed at its creation, so use require_ticket on all of its nodes or on none",
+                if *ours {
+                    "requires tickets"
+                } else {
+                    "requires no tickets"
+                }
             ),
         }
     }

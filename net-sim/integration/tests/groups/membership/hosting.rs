@@ -239,6 +239,7 @@ fn groups_joined_for_a_guest(count: u32, mutant: Option<smalti_base::Mutant>) ->
         let mut maps = Vec::new();
         for number in 0..count {
             maps.push(Numbers::writer(&network, format!("tenant/{number}")).await?);
+            sleep(std::time::Duration::from_millis(1)).await;
         }
         std::future::pending().await
     };
@@ -265,14 +266,15 @@ fn a_host_joins_no_group_of_a_node_without_a_ticket() {
 #[cfg(feature = "long")]
 #[test]
 fn a_new_host_is_ready_only_after_it_has_joined_many_groups() {
-    const COUNT: usize = 100;
+    // A host requests at most 32 proofs from one peer at a time.
+    const COUNT: usize = 36;
     run(HOSTING, async |shop| {
         let names = Vec::from_iter((0..COUNT).map(|it| format!("tenant/{it}")));
         let maps = names
             .iter()
             .map(|name| shop.open("shop-0", name, durable()));
         futures_util::future::join_all(maps).await;
-        shop.sleep(5).await;
+        shop.sleep(2).await;
         shop.pods.lose_disks("shop-2", super::seconds(1)).await;
         shop.pods.ready().await.unwrap();
         assert_eq!(shop.node("shop-2").groups().joined().len(), COUNT + 1);
