@@ -169,7 +169,7 @@ impl GroupLog {
                 warn_limited!(tasks, %group, %error, "failed to install a snapshot; retrying");
             }
             Event::CopyErased => {
-                tracing::warn!(%group, "erased the local copy to make room for a snapshot; rejoining");
+                tracing::warn!(%group, "erased the local copy to fit a snapshot; rejoining");
             }
             Event::Suspended(damage) => {
                 tracing::error!(

@@ -98,6 +98,9 @@ impl Interpreter {
         let limits = |level| {
             let mut limits = NodeLimits::default();
             limits.disk.level = level;
+            if level == DiskLevel::Exhausted {
+                limits.disk.free = 0;
+            }
             Input::Limits(limits)
         };
         let input = match (command, *what) {
