@@ -77,7 +77,7 @@ pub(super) const SICK_LEADER: Excuse = Excuse {
 
 pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     name: "the files of a deleted group were not audited",
-    basis: "open defect: A deleted group that requires tickets can leave data on a node",
+    basis: "a group that requires tickets has no passive member",
     out_of: None,
     limit_ppm: 40_000,
 };

@@ -9,6 +9,7 @@ use smalti_core::Network;
 use smalti_core::admin::Operation;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::groups::{GroupCredentials, GroupKey, Unavailable};
+use smalti_core::monitoring::GroupMetrics;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{
     AppResult, Control, NotReady, Orchestrator, Phase, Replica, Workload, operation_enabled,
@@ -250,7 +251,7 @@ impl Workload for DeploymentOperations {
 pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
 
 /// Acts as the operator, if the faults are among those that require one. The operator applies the
-/// remedy that the metrics of a node name, and deletes the abandoned groups that are unavailable.
+/// remedy that the metrics of a node name, and removes the abandoned groups that are unavailable.
 pub(super) async fn run_operator(
     run: &SystemRun,
     network: &Network,
@@ -280,16 +281,15 @@ pub(super) async fn run_operator(
         }
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
         if run.has_operator.get() && run.roll(10) == 0 {
-            let is_allowed = |command: &OperatorCommand| {
+            let is_allowed = |operation: Operation| {
                 // The other workloads abandon a new group that cannot be created (W2).
                 let opens_late = |it: &Feature| matches!(it, Feature::Workers | Feature::Outage);
                 let needs_creation = run.dynamic.is_creation_blocked.get()
                     && run.setup.features.iter().any(opens_late);
-                command.2 == Operation::Delete
-                    || (command.2 == Operation::Create && needs_creation)
+                (operation == Operation::Create && needs_creation)
                     || (may_be_needed && is_justified(run))
             };
-            let remedies = remedies(run, network).filter(is_allowed);
+            let remedies = remedies(run, network, is_allowed);
             run.remedies.borrow_mut().extend(remedies);
         }
     }
@@ -303,15 +303,35 @@ fn is_justified(run: &SystemRun) -> bool {
     contract.may_need_operator()
 }
 
-fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = OperatorCommand> {
+/// Returns the command that removes a group of which nothing is required, or prepares its removal.
+const fn removal(group: &GroupMetrics, reason: &Unavailable) -> Operation {
+    let status = &group.status;
+    let is_stranded = status.quorum_lost.is_some();
+    match reason {
+        _ if status.flags.is_suspended || (is_stranded && status.flags.is_passive) => {
+            Operation::Forget
+        }
+        _ if is_stranded => Operation::Recover,
+        Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
+        Unavailable::Forming(_) => Operation::Create,
+        _ => Operation::Delete,
+    }
+}
+
+/// Returns the commands for the unavailable groups. Only a removal needs no permission.
+fn remedies(
+    run: &SystemRun,
+    network: &Network,
+    is_allowed: impl Fn(Operation) -> bool,
+) -> impl Iterator<Item = OperatorCommand> {
     let groups = network.metrics().read().groups.into_iter();
-    groups.filter_map(|group| {
+    groups.filter_map(move |group| {
         let stage = run.dynamic.stage(&group.name);
-        let operation = match group.unavailable? {
-            _ if stage == Some(Stage::Abandoned) => Operation::Delete,
+        let operation = match group.unavailable.clone()? {
+            reason if stage == Some(Stage::Abandoned) => removal(&group, &reason),
             // Damaged data may belong to a later generation, so a node never discards it itself.
             Unavailable::Suspended if matches!(stage, Some(Stage::Deleting | Stage::Deleted)) => {
-                Operation::Delete
+                Operation::Forget
             }
             _ if stage.is_some_and(|it| it != Stage::Established) => return None,
             Unavailable::QuorumLost(_) => Operation::Recover,
@@ -325,6 +345,9 @@ fn remedies(run: &SystemRun, network: &Network) -> impl Iterator<Item = Operator
             },
             _ => return None,
         };
+        if stage.is_none_or(|it| it == Stage::Established) && !is_allowed(operation) {
+            return None;
+        }
         let credentials = match &*group.name {
             MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
             name => CollectionConfig::default().credentials(name, group.group),

@@ -147,7 +147,11 @@ impl GroupLog {
         }
         let awaits_operator = |it: &GroupStatus| it.quorum_lost.as_deref() == Some(&[]);
         if awaits_operator(after) && !awaits_operator(before) {
-            tracing::error!(%group, "quorum is permanently lost; run `smalti group recover`");
+            tracing::error!(
+                %group,
+                "a majority of the known voters has ended; repair any partition, and then run \
+                 `smalti group recover`"
+            );
         }
         match after.conflict {
             unchanged if unchanged == before.conflict => {}
