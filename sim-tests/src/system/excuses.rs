@@ -98,8 +98,8 @@ pub(super) const ALL: &[Excuse] = &[
     LOST_COPIES,
     FEW_COPIES,
     NO_BOOTSTRAP_PEER,
-    SICK_LEADER,
     UNAUDITED_FILES,
+    SICK_LEADER,
     STALE_DNS,
 ];
 
