@@ -228,6 +228,8 @@ enum HostedType {
 struct GroupProof {
     /// Whether a member has proved its credentials.
     is_given: bool,
+    /// Whether a member with valid credentials has another storage or requirement of tickets.
+    is_incompatible: bool,
     /// The number of requests so far.
     attempts: usize,
 }
@@ -236,7 +238,7 @@ struct GroupProof {
 struct ProofAnswer {
     peer: PeerId,
     group: GroupId,
-    is_valid: bool,
+    result: Result<(), ErrorKind>,
 }
 
 /// The task that carries out one declaration.
@@ -292,9 +294,15 @@ impl GroupHost {
             if std::mem::replace(&mut uncertainty, current) != current {
                 deadline = now + LEADER_TIMEOUT;
             }
-            startup.take_if(|_| current == (false, false) || now >= deadline);
+            // Safety: a rollout would otherwise replace every member with a node that lacks the data.
+            let is_blocked = self
+                .proofs
+                .values()
+                .any(|it| it.is_incompatible && !it.is_given);
+            startup.take_if(|_| !is_blocked && (current == (false, false) || now >= deadline));
             let retry_at = has_failed.then(|| now + REQUEST_TIMEOUT);
-            let wake_at = retry_at.or(startup.is_some().then_some(deadline));
+            let wake_at =
+                retry_at.or_else(|| (startup.is_some() && !is_blocked).then_some(deadline));
             // The application can cancel a join that the host has relied on. The host's own failed
             // join must wait for the timer.
             let member_ended = async {
@@ -475,14 +483,16 @@ impl GroupHost {
             let result = tasks
                 .timeout(PROOF_TIMEOUT, "proof of a member", request)
                 .await;
-            let is_valid = matches!(result, Some(Ok(())));
-            match result {
+            match &result {
                 Some(Err(error)) if error.kind() == ErrorKind::Incompatible => {
                     warn_limited!(tasks, group = %name, %error, "failed to host a group; retrying");
                 }
                 _ => tracing::debug!(group = %name, peer = %peer.short(), ?result, "proof ended"),
             }
-            if !is_valid {
+            let result = result.map_or(Err(ErrorKind::TimedOut), |it| {
+                it.map_err(|error| error.kind())
+            });
+            if result.is_err() {
                 tasks
                     .runtime()
                     .sleep_until(retry_at, "proof of a member")
@@ -491,7 +501,7 @@ impl GroupHost {
             ProofAnswer {
                 peer,
                 group,
-                is_valid,
+                result,
             }
         })
     }
@@ -503,8 +513,11 @@ impl GroupHost {
             .or_default()
             .remove(&answer.group);
         self.proving.retain(|_, pending| !pending.is_empty());
-        let proof = self.proofs.get_mut(&answer.group);
-        proof.is_some_and(|it| answer.is_valid && !std::mem::replace(&mut it.is_given, true))
+        let Some(proof) = self.proofs.get_mut(&answer.group) else {
+            return false;
+        };
+        proof.is_incompatible |= answer.result == Err(ErrorKind::Incompatible);
+        answer.result.is_ok() && !std::mem::replace(&mut proof.is_given, true)
     }
 
     /// Joins the groups with these names. Returns `false` if a join has failed.

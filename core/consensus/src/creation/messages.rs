@@ -173,6 +173,9 @@ pub(super) struct Export {
 pub(super) struct DurableRegistration {
     pub(super) generation: Generation,
     pub(super) epoch: u32,
+    /// Whether the group has since been created in memory. The registration then blocks only the
+    /// creation of a durable group.
+    pub(super) permits_in_memory: bool,
 }
 
 /// The verified part of one node's latest statement.

@@ -301,7 +301,9 @@ impl Registrar {
             |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
         watch.is_accepted = attempt.is_some_and(|it| is_current(it.version))
             && self.status.stage.serves(statement.storage)
-            && entry.obstacle(peer, &watch.deleted).is_none();
+            && entry
+                .obstacle(peer, statement.storage, &watch.deleted)
+                .is_none();
         let row = Row {
             incarnation: session.incarnation,
             sequence: statement.sequence,
@@ -578,14 +580,14 @@ impl Registrar {
             match &slot.row.claim {
                 Claim::Candidate => {
                     self.contended.insert(group);
-                    view.obstacle = entry.obstacle(*peer, &watch.deleted);
+                    view.obstacle = entry.obstacle(*peer, slot.row.storage, &watch.deleted);
                     let is_free = is_serving && view.obstacle.is_none();
                     view.version = is_free.then_some(entry.version.max(self.synced_at));
                     view.is_accepted = watch.is_accepted;
                 }
                 Claim::Member(own) if own.unconfirmed.is_some() => {
                     self.contended.insert(group);
-                    view.obstacle = entry.rivals(own, &watch.deleted);
+                    view.obstacle = entry.rivals(own, slot.row.storage, &watch.deleted);
                     view.is_accepted = is_serving && view.obstacle.is_none();
                 }
                 _ => {}

@@ -18,7 +18,7 @@ records! {
         tombstones: Tombstones,
         rows: Vec<(PeerId, Row, Duration)>,
     }
-    struct DurableRegistration { generation: Generation, epoch: u32 }
+    struct DurableRegistration { generation: Generation, epoch: u32, permits_in_memory: bool }
     struct Row {
         incarnation: Incarnation,
         sequence: u64,

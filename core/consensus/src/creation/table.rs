@@ -84,19 +84,26 @@ impl GroupRows {
 
     /// Replaces the row of `peer`, which has verified the deletions in `deleted`.
     pub(super) fn insert(&mut self, peer: PeerId, slot: TrackedRow, deleted: &Deletions) {
-        if let (Storage::InMemory, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
-            // Only a deletion or an operator's creation raises the epoch. Without this, the name
-            // could not be opened again once the in-memory group has ended.
-            self.record.take_if(|old| it.epoch > old.epoch);
+        // Only a deletion or an operator's creation raises the epoch. The name must then open again
+        // once the in-memory group has ended.
+        //
+        // Safety: the registration remains, because this member may lack the group's tickets.
+        if let (Storage::InMemory, Claim::Member(it)) = (slot.row.storage, &slot.row.claim)
+            && let Some(record) = &mut self.record
+        {
+            record.permits_in_memory |= it.epoch > record.epoch;
         }
         if let (Storage::Durable, Claim::Member(it)) = (slot.row.storage, &slot.row.claim) {
             let replaces = self.record.is_some_and(|old| {
                 (it.epoch >= old.epoch && it.replaces.contains(&old.generation))
                     || deleted.contains(&old.generation)
             });
-            let generation = it.generation;
-            let epoch = it.epoch;
-            self.register(DurableRegistration { generation, epoch }, replaces);
+            let record = DurableRegistration {
+                generation: it.generation,
+                epoch: it.epoch,
+                permits_in_memory: false,
+            };
+            self.register(record, replaces);
         }
         self.slots.insert(peer, slot);
     }
@@ -154,12 +161,25 @@ impl GroupRows {
         })
     }
 
+    /// Returns the durable registration, if it concerns a new group with this storage.
+    fn record_for(&self, storage: Storage) -> Option<DurableRegistration> {
+        self.record
+            .filter(|it| storage == Storage::Durable || !it.permits_in_memory)
+    }
+
     /// Returns the reason why `client` may not create the group.
     ///
     /// Safety: only the deletions that the client has verified count. The author of a tombstone may
     /// lack the group's tickets, in which case the members keep their data.
-    pub(super) fn obstacle(&self, client: PeerId, deleted: &Deletions) -> Option<Obstacle> {
-        let record = self.record.filter(|it| !deleted.contains(&it.generation));
+    pub(super) fn obstacle(
+        &self,
+        client: PeerId,
+        storage: Storage,
+        deleted: &Deletions,
+    ) -> Option<Obstacle> {
+        let record = self
+            .record_for(storage)
+            .filter(|it| !deleted.contains(&it.generation));
         registered(record, self.members(deleted)).or_else(|| {
             let mut others = self.slots.iter().filter(|(peer, _)| **peer != client);
             let attempt = others.find(|(_, slot)| slot.row.is_attempt);
@@ -168,7 +188,12 @@ impl GroupRows {
     }
 
     /// Returns the generations that prevent the confirmation of `own`.
-    pub(super) fn rivals(&self, own: &Registration, deleted: &Deletions) -> Option<Obstacle> {
+    pub(super) fn rivals(
+        &self,
+        own: &Registration,
+        storage: Storage,
+        deleted: &Deletions,
+    ) -> Option<Obstacle> {
         let is_rival = |generation, epoch| {
             generation != own.generation
                 && epoch >= own.epoch
@@ -183,7 +208,7 @@ impl GroupRows {
             is_rival(other.generation, other.epoch) && (is_created || is_sibling)
         });
         let record = self
-            .record
+            .record_for(storage)
             .filter(|it| is_created && is_rival(it.generation, it.epoch));
         registered(record, members)
     }

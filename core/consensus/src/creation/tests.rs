@@ -580,7 +580,7 @@ fn a_tombstone_is_published_once_the_bootstrap_peers_return() {
 }
 
 #[test]
-fn a_forced_creation_in_memory_replaces_a_durable_registration() {
+fn a_forced_creation_in_memory_frees_the_name_only_for_that_storage() {
     let mut cluster = started(5, 3, None);
     cluster.make_durable();
     create(&mut cluster, 3);
@@ -593,6 +593,9 @@ fn a_forced_creation_in_memory_replaces_a_durable_registration() {
     cluster.leave(4);
     cluster.run(1.0);
     create(&mut cluster, 4);
+    // The creator may have had no ticket, so the durable members may still return.
+    cluster.leave(4);
+    assert_waits(&mut cluster, 3, 100.0);
 }
 
 /// The members ignore the tombstone of a writer whose ticket has expired, and keep their data. If

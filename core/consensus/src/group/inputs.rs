@@ -395,7 +395,10 @@ impl GroupMachine {
             &hello.options,
         );
         if !is_compatible {
-            return self.ignore_peer(now, id);
+            self.ignore_peer(now, id);
+            // Liveness: a leaving member must not wait for this peer to take its vote.
+            self.node.ctx.peers.entry(id).or_default().preference = LeadershipPreference::Observer;
+            return;
         }
         if let Some(member) = self.stage.active_mut() {
             return member.on_hello(now, node, from, envelope, hello);

@@ -329,7 +329,8 @@ impl Groups {
     pub(super) fn stored_requirements(&self, group: GroupId) -> Option<WriterRequirements> {
         let descriptors = self.0.stored.descriptors.lock().ignore_poison();
         let descriptor: GroupDescriptor = wire::decode(descriptors.get(&group)?).ok()?;
-        Some(WriterRequirements {
+        // The group may since have been created with other settings.
+        (!descriptor.is_deleted).then(|| WriterRequirements {
             key: GroupKey::from_bytes(descriptor.key),
             verifier: descriptor.write_verifier.map(WriteVerifier::from_bytes),
             requires_tickets: descriptor.requires_tickets,

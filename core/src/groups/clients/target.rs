@@ -3,6 +3,7 @@
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
+use smalti_consensus::Storage;
 use smalti_consensus::clients::{
     Candidate, ClientRequest, FollowEnd, GatewayAccepted, GatewayRefusal, Service,
 };
@@ -165,6 +166,7 @@ impl MemberVerifier {
         builder: GroupBuilder<NoOp>,
     ) -> Result<(), Error> {
         let failed = |end| Error::new(ErrorKind::Unavailable, end);
+        let storage = builder.options.storage;
         let (_, _, credentials) = builder.into_reader()?;
         // A peer without a ticket then causes no traffic, however many groups it lists.
         if !self.groups.has_tickets(self.gate.as_ref(), peer).await {
@@ -178,11 +180,23 @@ impl MemberVerifier {
             gate: self.gate,
         };
         let link = target.connect(peer, Service::Events(EventStart::Last(0), None));
-        if link.await.map_err(failed)?.accepted.requires_tickets != ours {
-            let difference = Difference::Tickets { ours };
-            return Err(Error::new(ErrorKind::Incompatible, difference.to_string()));
-        }
-        Ok(())
+        let accepted = link.await.map_err(failed)?.accepted;
+        let theirs = if accepted.is_durable {
+            Storage::Durable
+        } else {
+            Storage::InMemory
+        };
+        let difference = if accepted.requires_tickets != ours {
+            Difference::Tickets { ours }
+        } else if theirs != storage {
+            Difference::Storage {
+                ours: storage,
+                theirs,
+            }
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(ErrorKind::Incompatible, difference.to_string()))
     }
 }
 

@@ -270,7 +270,7 @@ async fn data_moves_to_a_group_with_new_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delete_frees_a_group_whose_departed_creator_had_no_ticket() {
+async fn create_frees_a_group_whose_departed_creator_had_no_ticket() {
     let disks = Scratch::new("departed-creator-disks");
     let member = node().with_data_dir(disks.0.join("member"));
     let member = member.build().await.unwrap();
@@ -292,11 +292,11 @@ async fn delete_frees_a_group_whose_departed_creator_had_no_ticket() {
     let map = map.await.unwrap();
     let operator = Operator::new("departed-creator", &member);
     operator
-        .expect("delete map:prices", 1, "--ticket-file")
+        .expect("create map:prices", 1, "--ticket-file")
         .await;
     assert!(!map.status().is_online);
-    let command = "delete map:prices --ticket-file token";
-    operator.expect(command, 0, "is deleted").await;
+    let command = "create map:prices --ticket-file token";
+    operator.expect(command, 0, "done").await;
     bounded(async { map.online().await.unwrap() }).await;
     member.shutdown().await;
 }

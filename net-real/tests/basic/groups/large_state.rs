@@ -9,7 +9,7 @@ use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use smalti::collections::{CollectionConfig, Map};
-use smalti::groups::{ChunkReader, RestoreError, Snapshot, Stopped};
+use smalti::groups::{ChunkReader, RestoreError, Snapshot};
 
 use super::*;
 
@@ -220,12 +220,12 @@ async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
     .await;
 }
 
-/// The joining member fails only if it decodes the map from a file, one chunk at a time.
+/// The joining member notices the damage only if it decodes the map from a file, one chunk at a time.
 #[tokio::test]
-async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() {
-    static DIRECTORY: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
+async fn a_snapshot_that_is_damaged_while_it_is_decoded_is_downloaded_again() {
+    static DIRECTORY: Mutex<Option<PathBuf>> = Mutex::new(None);
 
-    /// A value whose decoder truncates the snapshot files in `DIRECTORY`.
+    /// A value whose decoder truncates the snapshot files in `DIRECTORY` once.
     #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
     #[serde(from = "String", into = "String")]
     struct Truncating(String);
@@ -238,11 +238,9 @@ async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() 
 
     impl From<String> for Truncating {
         fn from(text: String) -> Self {
-            for file in DIRECTORY
-                .get()
-                .map(|it| snapshot_files(it))
-                .unwrap_or_default()
-            {
+            let has_files = |it: &mut PathBuf| !snapshot_files(it).is_empty();
+            let directory = DIRECTORY.lock().unwrap().take_if(has_files);
+            for file in directory.iter().flat_map(|it| snapshot_files(it)) {
                 std::fs::write(file, []).unwrap();
             }
             Self(text)
@@ -267,12 +265,11 @@ async fn a_disk_failure_while_a_map_is_decoded_is_reported_as_a_storage_error() 
         {
             map.insert(key, "x".repeat(250_000).into()).await.unwrap();
         }
-        DIRECTORY.set(scratch.0.join("second")).unwrap();
+        *DIRECTORY.lock().unwrap() = Some(scratch.0.join("second"));
         let (second, joined) = start(Some(&first), "second").await;
-        assert!(joined.when().online().await.is_err());
-        let stopped = joined.status().stopped;
-        assert!(matches!(stopped, Some(Stopped::Storage(_))), "{stopped:?}");
-        assert_eq!(joined.len(), 0);
+        joined.when().online().await.unwrap();
+        assert_eq!(*DIRECTORY.lock().unwrap(), None);
+        assert_eq!(joined.len(), map.len());
         second.shutdown().await;
         first.shutdown().await;
     })

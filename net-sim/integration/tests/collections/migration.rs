@@ -158,7 +158,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         );
         all.put(0, required(7)).await?;
         assert!(changes.next().await.unwrap().is_ok());
-    } else {
+    } else if number == 3 {
         let AllCollections {
             map,
             list,
@@ -169,6 +169,7 @@ async fn release(network: &Network, number: u32, stored: Stored, is_complete: bo
         for error in [map.err(), list.err(), queue.err(), cell.err(), once.err()] {
             assert_lacks_the_currency(error);
         }
+    } else {
         // The previous release still finds all data.
         let map = AllCollections::<Optional>::open(network, stored)
             .await
@@ -214,9 +215,10 @@ fn migrate_one_node(stored: Stored, is_complete: bool) {
         .script(move |control| {
             let finished = seen.clone();
             async move {
-                for number in 1..=3 {
+                let last = if is_complete { 3 } else { 4 };
+                for number in 1..=last {
                     control.wait_until(|| finished.get() == number).await;
-                    if number < 3 {
+                    if number < last {
                         control.crash("node");
                         control.restart("node");
                     }

@@ -186,7 +186,7 @@ fn honest(step: Step, binding: ChannelBinding) -> Bytes {
             };
             let proof = MemberProof::new(&session, &GROUP_KEY, &access);
             match kind {
-                SessionKind::Admin => encoded(&(ADMIN_ANSWER, Ok::<_, ()>((proof, false)))),
+                SessionKind::Admin => encoded(&(ADMIN_ANSWER, Ok::<_, ()>((Some(proof), false)))),
                 SessionKind::Client => encoded(&Ok::<_, GatewayRefusal>(GatewayAccepted {
                     proof,
                     may_write: true,

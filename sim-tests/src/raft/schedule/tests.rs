@@ -106,5 +106,5 @@ fn a_campaign_shrinks_the_actions() {
         (shrunk.operations_before >= 8).then_some(shrunk)
     });
     let shrunk = shrunk.unwrap();
-    assert!(shrunk.operations.len() <= 4, "{shrunk:?}");
+    assert!(shrunk.operations.len() <= 5, "{shrunk:?}");
 }

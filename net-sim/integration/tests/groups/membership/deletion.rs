@@ -140,8 +140,8 @@ fn the_commands_of_a_node_without_a_ticket_have_no_effect_once_it_receives_one()
     run(setup, async |shop| {
         let reopen = async |host| join(shop, host, durable().require_ticket(AnyTicket)).await;
         let maps = join_all(MEMBERS.map(reopen)).await;
+        shop.sleep(10).await;
         maps[0].insert(1, 1).await.unwrap();
-        shop.sleep(5).await;
         let member = shop.node("shop-0").local().id();
         let run_all_commands = async || {
             let mut accepted = Vec::new();

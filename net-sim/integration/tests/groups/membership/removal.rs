@@ -10,8 +10,8 @@ use smalti_sim::disk::{DiskFaults, FileDamage};
 use super::deletion::{FIVE, MEMBERS, join, open_tenant, operate};
 use super::{Shop, durable, run};
 
-/// Checks that the name opens empty in memory, and then with durable storage.
-async fn assert_reusable(shop: &Shop) {
+/// Checks that the name opens empty in memory, and leaves that group again.
+async fn assert_opens_in_memory(shop: &Shop) {
     shop.sleep(2).await;
     let map = shop
         .open("shop-0", "tenant", CollectionConfig::default())
@@ -20,12 +20,12 @@ async fn assert_reusable(shop: &Shop) {
     shop.on("shop-0", async move { map.leave().await })
         .await
         .unwrap();
-    assert!(shop.open("shop-1", "tenant", durable()).await.is_empty());
 }
 
 async fn delete(shop: &Shop) {
     operate(shop, "shop-0", Operation::Delete).await.unwrap();
-    assert_reusable(shop).await;
+    assert_opens_in_memory(shop).await;
+    assert!(shop.open("shop-1", "tenant", durable()).await.is_empty());
 }
 
 /// Replaces the registration of a group that has no member left.
@@ -36,7 +36,15 @@ async fn create(shop: &Shop) {
     assert_eq!(map.status().generation, None);
     operate(shop, "shop-0", Operation::Create).await.unwrap();
     map.online().await.unwrap();
-    assert_reusable(shop).await;
+    // The first call leaves the forced generation, and the second one needs no operator.
+    assert_opens_in_memory(shop).await;
+    assert_opens_in_memory(shop).await;
+
+    let map = join(shop, "shop-1", durable()).await;
+    shop.sleep(5).await;
+    operate(shop, "shop-1", Operation::Create).await.unwrap();
+    map.online().await.unwrap();
+    assert!(map.is_empty());
 }
 
 #[test]
@@ -139,11 +147,21 @@ fn an_interrupted_restore() {
         let map = join(shop, "shop-0", durable().join_only()).await;
         shop.sleep(5).await;
         let node = shop.node("shop-0");
+        let waiting = map.clone();
         let restore = async move {
-            let truncated = Backup::open(&file[..file.len() - 100]).await.unwrap();
-            node.admin().restore(group, truncated).await
+            let backup = Backup::open(&file[..]).await.unwrap();
+            let created = async {
+                while waiting.status().generation.is_none() {
+                    smalti_sim::sleep(super::seconds(1) / 1_000).await;
+                }
+            };
+            smalti_core::select! {
+                () = created => {},
+                result = node.admin().restore(group, backup) => panic!("too late: {result:?}"),
+            }
         };
-        shop.on("shop-0", restore).await.unwrap_err();
+        shop.on("shop-0", restore).await;
+        shop.sleep(10).await;
         assert!(map.status().generation.is_some() && !map.status().is_online);
         delete(shop).await;
     });

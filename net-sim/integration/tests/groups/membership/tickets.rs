@@ -108,6 +108,32 @@ fn a_new_node_that_disagrees_neither_joins_nor_is_bound_to_its_attempt() {
 }
 
 #[test]
+fn a_new_host_that_disagrees_is_not_ready() {
+    let setup = ShopSetup {
+        on_start: |network, replica| {
+            (STAFFED.on_start)(network, replica);
+            let config = match replica.name() {
+                "shop-0" => guarded(),
+                "shop-1" => durable(),
+                _ => CollectionConfig::default().require_ticket(AnyTicket),
+            };
+            network.host::<Numbers>("tenant/", config).unwrap();
+            None
+        },
+        ..SHOP
+    };
+    run(setup, async |shop| {
+        let _map = shop.open("shop-0", ACME, guarded()).await;
+        shop.sleep(5).await;
+        assert_eq!(shop.ready_count(), 3);
+        shop.pods.kill(["shop-1", "shop-2"]);
+        shop.pods.start(["shop-1", "shop-2"]);
+        shop.sleep(60).await;
+        assert_eq!(shop.ready_count(), 1);
+    });
+}
+
+#[test]
 fn a_backup_moves_the_data_to_a_group_that_requires_tickets() {
     run(STAFFED, async |shop| {
         let old = shop.open("shop-0", "old", durable()).await;
