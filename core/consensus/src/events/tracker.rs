@@ -32,6 +32,8 @@ enum Replay {
 /// The running [`EventWrite`].
 #[derive(Debug)]
 struct RunningWrite {
+    /// The size in bytes of the events from other members.
+    copied_len: usize,
     ranges: Vec<EventRange>,
     /// The events that are durable afterwards.
     synced: SyncPoint,
@@ -360,6 +362,12 @@ impl EventTracker {
         self.queued_len > QUEUED_MAX
     }
 
+    /// Returns the size in bytes of the events from other members that are not written yet.
+    pub(crate) fn unwritten_copies_len(&self) -> u64 {
+        let queued: usize = self.copied.iter().map(EventBatch::len_in_memory).sum();
+        (queued + self.running.as_ref().map_or(0, |it| it.copied_len)) as u64
+    }
+
     /// Requests that all events so far become durable.
     pub(crate) const fn request_sync(&mut self) -> SyncPoint {
         self.sync_wanted = self.queued;
@@ -407,6 +415,7 @@ impl EventTracker {
         self.is_dirty = is_opening && !self.emitted.is_empty();
         let batches = write.emitted.iter().chain(&write.copied);
         self.running = Some(RunningWrite {
+            copied_len: write.copied.iter().map(EventBatch::len_in_memory).sum(),
             ranges: batches.map(EventBatch::range).collect(),
             synced: if write.sync { self.queued } else { self.synced },
             ends_replay: self.replay == Some(Replay::Ending),

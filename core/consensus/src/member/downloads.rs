@@ -7,7 +7,7 @@
 //! member does the same if the snapshot that it has installed is corrupt.
 
 use smalti_base::id::PeerId;
-use smalti_base::time::Instant;
+use smalti_base::time::{Duration, Instant};
 
 use crate::context::Context;
 use crate::events::SyncPoint;
@@ -15,6 +15,9 @@ use crate::generations::DownloadedSwitch;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, can_store};
 use crate::{Config, Index, Member, Position, Snapshot};
+
+/// The time for which a pending snapshot waits for the space to copy its events.
+const STALL_MAX: Duration = Duration::from_secs(5);
 
 /// The leader, and the first entry that it can send.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +64,8 @@ pub(super) struct Downloads {
     refresh_at: Instant,
     /// The commit index at the start of the last refresh.
     refreshed_at: Index,
+    /// The time at which the pending snapshot is dropped, while its events have no space.
+    stalled_until: Option<Instant>,
 }
 
 impl Downloads {
@@ -132,7 +137,7 @@ impl Downloads {
             Download::Refresh(it) if it.download_percent().is_some() => it.poll_timeout(),
             Download::Refresh(_) => Some(self.refresh_at),
             Download::Idle => wants_snapshot().then_some(self.refresh_at),
-            Download::Pending(_) => None,
+            Download::Pending(_) => return (self.stalled_until, "events without space"),
         };
         (at, "snapshot refresh")
     }
@@ -268,6 +273,17 @@ impl Downloads {
     /// Makes the member wait for the events of `pending`, instead of any other download.
     pub(super) fn hold(&mut self, pending: PendingSnapshot) {
         self.current = Download::Pending(pending);
+    }
+
+    /// Records whether the pending snapshot `is_blocked` by a lack of space for its events, and
+    /// returns whether that has lasted too long.
+    pub(super) fn has_stalled(&mut self, now: Instant, is_blocked: bool) -> bool {
+        self.stalled_until = is_blocked.then(|| self.stalled_until.unwrap_or(now + STALL_MAX));
+        self.stalled_until.is_some_and(|until| until <= now)
+    }
+
+    pub(super) const fn reset_stall(&mut self) {
+        self.stalled_until = None;
     }
 
     pub(super) fn take_pending(&mut self) -> Option<PendingSnapshot> {

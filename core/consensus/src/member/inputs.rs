@@ -10,7 +10,7 @@ use super::downloads::LeaderLog;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
-use crate::node::{HelloOutcome, LocalNode, ReadOrigin, is_left_behind};
+use crate::node::{HelloOutcome, LocalNode, ReadOrigin, is_left_behind, storable_count};
 use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
@@ -331,7 +331,8 @@ impl GroupMember {
                 node.events.on_request(from.peer, generation, range);
             }
             Message::Events { range, reply } => {
-                let copied = node.events.on_reply(now, from.peer, range, reply);
+                let level = node.ctx.limits.disk.level;
+                let copied = node.events.on_reply(now, level, from.peer, range, reply);
                 if copied.is_some_and(|of| of != self.generation) {
                     self.merging.record_progress(now);
                 }
@@ -537,6 +538,9 @@ impl GroupMember {
             }
             append.first_retained = append.previous.index.next();
         }
+        // The leader repeats the other entries, as if they had been lost.
+        let count = storable_count(&node.ctx, &self.raft, &append.entries);
+        append.entries.truncate(count);
         if !self.recovery.blocks(&from) && self.raft.on_append(&mut node.ctx, now, from, append) {
             self.on_gap(now, node, from, commit, first_retained);
         } else {

@@ -10,7 +10,7 @@ use super::requests::UNCOMMITTED_MAX;
 use super::{Exit, Goal, GroupMember, repair, rules, scope};
 use crate::context::{Context, JobPurpose};
 use crate::generations::RecoveryDecision;
-use crate::node::{LocalNode, record_deletions};
+use crate::node::{LocalNode, record_deletions, storable_count};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
     CatchUp, CatchUpOutput, DownloadRoom, EventFetch, Gap, SnapshotTurn, can_store,
@@ -225,7 +225,16 @@ impl GroupMember {
                 CatchUpOutput::Entries(it) if node.quota.refuses(&node.ctx, &self.raft, &it) => {
                     self.downloads.stop_catch_up();
                 }
-                CatchUpOutput::Entries(it) => self.raft.append_committed(&mut node.ctx, now, it),
+                CatchUpOutput::Entries(mut it) => {
+                    let rest = it.split_off(storable_count(&node.ctx, &self.raft, &it));
+                    if let Some(catch_up) = self.downloads.catch_up_mut() {
+                        catch_up.postpone(rest);
+                    }
+                    if it.is_empty() {
+                        break;
+                    }
+                    self.raft.append_committed(&mut node.ctx, now, it);
+                }
                 CatchUpOutput::Snapshot(snapshot) => self.begin_install(now, node, snapshot)?,
             }
         }
@@ -349,7 +358,10 @@ impl GroupMember {
         pending: PendingSnapshot,
     ) -> Result<(), Exit> {
         self.downloads.take_pending();
+        self.downloads.reset_stall();
         node.events.set_target(Some(pending.downloaded().history()));
+        // The snapshot itself may fit only after this has freed some space.
+        node.events.trim_if_exhausted(&node.ctx);
         self.advance_pending(now, node, pending)
     }
 
@@ -364,7 +376,12 @@ impl GroupMember {
         let is_wanted = match &pending {
             PendingSnapshot::Install(it, _) => {
                 let Manifest { position, len, .. } = it.snapshot.manifest;
-                self.wants_install(node, position.index)
+                // Liveness: a full member copies no events. Only a newer snapshot can tell it that
+                // the group no longer retains them, or those that fill its disk.
+                let is_blocked = node.ctx.limits.disk.level == DiskLevel::Exhausted
+                    && !node.events.has_copied(&node.ctx.config);
+                !self.downloads.has_stalled(now, is_blocked)
+                    && self.wants_install(node, position.index)
                     && (can_store(&node.ctx, &it.snapshot)
                         || (position.index > self.raft.commit()
                             && self.download_room(&node.ctx).fits_after_erasure(len)))

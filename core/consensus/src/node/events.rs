@@ -13,6 +13,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::handshakes::Handshakes;
+use super::pending_bytes_max;
 use crate::context::{Context, JobPurpose};
 use crate::events::EventTracker;
 use crate::raft::Log;
@@ -110,11 +111,16 @@ impl LocalEvents {
         }
     }
 
-    /// Starts the next step of the event store.
-    pub(crate) fn write(&mut self, ctx: &mut Context) {
+    /// Removes the events that the pending snapshot no longer retains, if the disk needs the space.
+    pub(crate) fn trim_if_exhausted(&mut self, ctx: &Context) {
         if ctx.limits.disk.level == DiskLevel::Exhausted {
             self.tracker.trim_to_target();
         }
+    }
+
+    /// Starts the next step of the event store.
+    pub(crate) fn write(&mut self, ctx: &mut Context) {
+        self.trim_if_exhausted(ctx);
         // Safety: nothing is erased before the record of the deletion is durable.
         if self.tracker.is_deleting() && !ctx.is_generation_stored() {
             return;
@@ -186,7 +192,9 @@ impl LocalEvents {
         let fetch = self
             .fetch
             .get_or_insert_with(|| EventFetch::new(&ctx.config, generation, ctx.me().peer));
+        // Liveness: the disk's level does not reflect unwritten events, which could fill the disk.
         if !self.tracker.is_backlogged()
+            && self.tracker.unwritten_copies_len() < pending_bytes_max(ctx)
             && ctx.limits.disk.level != DiskLevel::Exhausted
             && let Some((peer, request)) = fetch.poll_request(now, wanted, &sources, leader)
         {
@@ -201,13 +209,15 @@ impl LocalEvents {
     pub(crate) fn on_reply(
         &mut self,
         now: Instant,
+        level: DiskLevel,
         from: PeerId,
         range: EventRange,
         reply: EventsReply,
     ) -> Option<Generation> {
         let fetch = self.fetch.as_mut()?;
         let batches = fetch.reply(now, from, range, reply);
-        if batches.is_empty() {
+        // The previous response may have exhausted the disk since the request was sent.
+        if batches.is_empty() || level == DiskLevel::Exhausted {
             return None;
         }
         self.tracker.store_copied(batches);

@@ -59,6 +59,26 @@ pub(crate) fn pending_bytes_max(ctx: &Context) -> u64 {
     share.min(disk.reserve / 8).max(1)
 }
 
+/// Returns how many of another member's `entries` this member may append now. The result is zero
+/// only if there are none, or if a write is pending.
+///
+/// Liveness: the disk's level is measured after each write. A member that is far behind could
+/// otherwise receive more than its disk holds before then, and the store would stall.
+pub(crate) fn storable_count(ctx: &Context, raft: &Raft, entries: &[Entry]) -> usize {
+    if !ctx.disk.is_persistent() || entries.is_empty() {
+        return entries.len();
+    }
+    let disk = &ctx.limits.disk;
+    let share = disk.room().max(disk.reserve / 2) / (2 * COPIES) / disk.groups.max(1);
+    let mut unstored = raft.log().len_after(ctx.disk.durable_last());
+    let fits = |entry: &&Entry| {
+        let has_room = unstored <= share;
+        unstored += entry.size() as u64;
+        has_room
+    };
+    entries.iter().take_while(fits).count()
+}
+
 /// Returns whether this member's disk is exhausted, and the group can commit without it. The member
 /// then stops to replicate data, which leaves space for the node's other groups.
 pub(crate) fn is_left_behind(ctx: &Context, raft: &Raft) -> bool {

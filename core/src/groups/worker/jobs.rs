@@ -115,8 +115,18 @@ impl GroupWorker {
             }
             Job::WriteBackup(replaced) => (true, self.write_backup(*replaced)),
             Job::WriteEvents(write) => {
+                // Copied events have no log entries, whose commits would measure the free space.
+                let is_copy = self.parts.store.is_some() && !write.copied.is_empty();
+                let store = self.parts.resources.store.clone().filter(|_| is_copy);
                 let write = outputs.write(write);
-                (true, Box::pin(async { Some(write.await) }))
+                let job = async move {
+                    let written = write.await;
+                    if let Some(store) = store {
+                        store.probe();
+                    }
+                    Some(written)
+                };
+                (true, Box::pin(job))
             }
             Job::ReadEvents(range) => {
                 let read = outputs.read(range);

@@ -390,6 +390,13 @@ impl CatchUp {
         self.outputs.pop_front()
     }
 
+    /// Takes back the last `entries` of the previous output, which become the next output.
+    pub(crate) fn postpone(&mut self, entries: Vec<Entry>) {
+        if !entries.is_empty() {
+            self.outputs.push_front(CatchUpOutput::Entries(entries));
+        }
+    }
+
     /// Completes the request to `from` that starts at `first`, and returns its last index.
     fn complete_request(
         &mut self,

@@ -316,3 +316,57 @@ fn a_voter_rejoins_with_a_snapshot_that_fits_only_instead_of_its_copy() {
         Ok(())
     });
 }
+
+#[test]
+fn a_full_voter_of_a_log_catches_up_once_the_retention_is_lower() {
+    for (mebibytes, count) in [(8, 300), (16, 500)] {
+        run(3, async move |cluster| {
+            let [a, _b, c] = cluster.open_texts(MEMBERS, Retention::default()).await;
+            sleep(10 * SECOND).await;
+            resize(cluster, &["c"], mebibytes);
+            for _ in 0..count {
+                a.append("x".repeat(50_000)).await?;
+                sleep(SECOND / 10).await;
+            }
+            let metrics = cluster.node("c").metrics().read();
+            assert_eq!(metrics.groups[0].unavailable, Some(Unavailable::DiskFull));
+            a.set_retention(Retention::default().max_messages(10))
+                .await?;
+            sleep(60 * SECOND).await;
+            assert_eq!(cluster.node("c").metrics().read().not_ready(), None);
+            cluster.control().crash("a");
+            assert_eq!(c.append(text(count)).await?, count);
+            assert_eq!(c.read(count - 1).await?.len(), 50_000);
+            assert_eq!(cluster.control().disk("c").failures(), 0);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_new_member_catches_up_although_the_log_exceeds_its_volume() {
+    // The leader replicates a short log, and the member fetches a long one.
+    for small_writes in [0, 1_100] {
+        run(3, async move |cluster| {
+            let open = async |node| {
+                let builder = Map::<u64, String>::builder(&node, "map");
+                builder.with_config(durable()).writer().await.unwrap()
+            };
+            let [a, _b] = cluster.on_each(["a", "b"], open).await;
+            resize(cluster, &["c"], 4);
+            for key in 0..160 {
+                a.insert(key, "x".repeat(50_000)).await?;
+            }
+            for _ in 0..small_writes {
+                a.insert(0, String::new()).await?;
+            }
+            a.remove_many(24..160).await?;
+            let c = open(cluster.node("c")).await;
+            sleep(60 * SECOND).await;
+            assert_eq!(cluster.control().disk("c").failures(), 0);
+            c.insert(24, String::new()).await?;
+            assert_eq!(c.len(), 25);
+            Ok(())
+        });
+    }
+}
