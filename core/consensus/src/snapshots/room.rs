@@ -73,7 +73,9 @@ impl DownloadRoom {
     /// instead of the member's copy, and the member may erase that copy.
     pub(crate) const fn fits_after_erasure(&self, len: u64) -> bool {
         let free = self.disk.free.saturating_add(self.replaced_len);
+        // The erasure is a write too, so it cannot help if other files have taken the reserve.
         self.may_erase
+            && self.disk.free > 0
             && len <= self.replaced_len
             && len <= free.saturating_sub(self.disk.reserve / 2) / 2
     }

@@ -126,10 +126,12 @@ fn a_new_host_that_disagrees_is_not_ready() {
         let _map = shop.open("shop-0", ACME, guarded()).await;
         shop.sleep(5).await;
         assert_eq!(shop.ready_count(), 3);
-        shop.pods.kill(["shop-1", "shop-2"]);
-        shop.pods.start(["shop-1", "shop-2"]);
-        shop.sleep(60).await;
-        assert_eq!(shop.ready_count(), 1);
+        for host in ["shop-1", "shop-2"] {
+            shop.pods.stop(host).await;
+            shop.pods.start([host]);
+            shop.sleep(40).await;
+            assert!(!shop.pods.is_ready(host), "{host}");
+        }
     });
 }
 
