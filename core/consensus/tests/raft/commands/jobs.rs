@@ -120,7 +120,7 @@ impl Interpreter {
             ("space", "filled") => {
                 let mut limits = NodeLimits::default();
                 limits.disk.level = DiskLevel::Exhausted;
-                limits.disk.free = 0;
+                limits.disk.free = 1;
                 limits.disk.reserve = 0;
                 Input::Limits(limits)
             }
