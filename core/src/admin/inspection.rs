@@ -17,6 +17,7 @@ use crate::collections::CollectionKind;
 use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
+use crate::groups::NAME_LEN_MAX;
 use crate::groups::metrics::{DiskMetrics, GroupMetrics};
 use crate::groups::{Conflict, Groups, Unavailable};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
@@ -31,10 +32,6 @@ const GROUP_REPORTS_MAX: usize = 2 * smalti_discovery::GROUPS_MAX;
 
 /// The maximum number of reasons for refused subscriptions that are reported per stream.
 const REFUSALS_MAX: usize = 8;
-
-/// The maximum length of a reported name, in bytes. Longer names are truncated, except for those of
-/// consumer groups, which have their own limit.
-pub(crate) const NAME_LEN_MAX: usize = 100;
 
 /// One part of the response to an inspection.
 #[derive(Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use smalti_consensus::{Config, LeadershipPreference};
 
 use super::{Cell, Collection, CollectionName, Map, Once, PriorityQueue, Set};
-use crate::admin::inspection::NAME_LEN_MAX;
+use crate::groups::NAME_LEN_MAX;
 use crate::groups::{COMMAND_TIMEOUT, GroupBuilder, GroupCredentials, Groups, NoOp, Storage};
 use crate::tickets::{TicketValidator, Validators};
 

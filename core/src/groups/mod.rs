@@ -125,3 +125,7 @@ pub use crate::admin::inspection::ListedGroup;
 pub use crate::streams::Events;
 pub use crate::task::condition::Condition;
 pub use smalti_consensus::Retention;
+
+/// The maximum length of a reported name, in bytes. Longer names are truncated, except for those of
+/// consumer groups, which have their own limit.
+pub(crate) const NAME_LEN_MAX: usize = 100;

@@ -16,11 +16,13 @@ use smalti_base::time::Duration;
 use smalti_collections::Collection;
 
 use super::Network;
-use crate::admin::inspection::{ListedGroup, NAME_LEN_MAX, inspect};
+use crate::admin::inspection::{ListedGroup, inspect};
 use crate::collections::{CollectionConfig, CollectionName, CollectionType, LOG_KIND};
 use crate::connections::Connections;
 use crate::discovery::Discovery;
-use crate::groups::{GroupBuilder, Groups, LEADER_TIMEOUT, MemberVerifier, NoOp, Retention};
+use crate::groups::{
+    GroupBuilder, Groups, LEADER_TIMEOUT, MemberVerifier, NAME_LEN_MAX, NoOp, Retention,
+};
 use crate::runtime::BoxFuture;
 use crate::task::future_set::FutureSet;
 use crate::task::timer::Timer;
@@ -294,7 +296,7 @@ impl GroupHost {
             if std::mem::replace(&mut uncertainty, current) != current {
                 deadline = now + LEADER_TIMEOUT;
             }
-            // Safety: a rollout would otherwise replace every member with a node that lacks the data.
+            // Safety: a rollout would otherwise replace each member with a node without the data.
             let is_blocked = self
                 .proofs
                 .values()
@@ -412,7 +414,7 @@ impl GroupHost {
         }
     }
 
-    /// Returns the hosted groups that this node must join now, and notes those that require a proof.
+    /// Returns the hosted groups that this node must join now, and notes those that need a proof.
     fn select_joinable(
         &mut self,
         local: PeerId,

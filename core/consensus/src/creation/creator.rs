@@ -177,8 +177,8 @@ impl Creator {
         }
     }
 
-    /// Signs a tombstone for the committed `deletions`, so that nodes that never meet a member learn
-    /// of them.
+    /// Signs a tombstone for the committed `deletions`, so that nodes that never meet a member
+    /// learn of them.
     fn publish(&mut self, now: Instant, deletions: &Deletions) {
         if !self.deleted.merge(deletions) {
             return;

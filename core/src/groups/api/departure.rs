@@ -86,8 +86,8 @@ impl Groups {
     /// # Errors
     /// - [`ErrorKind::FailedPrecondition`] if the member is running, is not suspended, and has not
     ///   lost its quorum. Nothing has been erased.
-    /// - [`ErrorKind::Io`] if the disk fails, and [`ErrorKind::Stopped`] if the node shuts down. The
-    ///   copy may have been erased.
+    /// - [`ErrorKind::Io`] if the disk fails, and [`ErrorKind::Stopped`] if the node shuts down.
+    ///   The copy may have been erased.
     ///
     /// # Cancel safety
     /// The request continues if the future is dropped after its first poll.

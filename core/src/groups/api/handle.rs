@@ -87,8 +87,8 @@ impl<M: StateMachine> Group<M> {
         &self.membership.groups
     }
 
-    /// Makes an in-memory member survive its handles, if this handle may vote. A collection or a log
-    /// calls this once its open can no longer fail or be cancelled.
+    /// Makes an in-memory member survive its handles, if this handle may vote. A collection or a
+    /// log calls this once its open can no longer fail or be cancelled.
     pub(crate) fn retain_member(&self) {
         self.membership.claim.retain();
     }

@@ -5,8 +5,8 @@
 //! requests for one group in order of arrival, and maintains these invariants:
 //!
 //! 1. A node runs at most one member of a group.
-//! 2. An open or a host restarts only a durable member that has no state machine to share. This is a
-//!    passive member, or an application's state machine without a handle.
+//! 2. An open or a host restarts only a durable member that has no state machine to share. This is
+//!    a passive member, or an application's state machine without a handle.
 //! 3. Every request is answered once the member has started or ended.
 //! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
 //! 5. A request that is known to be incompatible with the stored data does not stop the member.
@@ -600,8 +600,8 @@ impl MemberSupervisor {
             _ => return None,
         }
         let conflict = member.conflict(wanted);
-        // Safety: an in-memory member would lose its state, and handles would lose their member. The
-        // other members would lose a voter if the new type or settings turned out to be wrong.
+        // Safety: an in-memory member would lose its state, and handles would lose their member.
+        // The other members would lose a voter if the new type or settings turned out to be wrong.
         if conflict.is_some() && member.is_replaceable() {
             let ours = wanted.signature;
             let theirs = member.settings.signature;

@@ -220,7 +220,7 @@ async fn deleting_most_entries_replaces_the_snapshot_of_an_idle_map() {
     .await;
 }
 
-/// The joining member notices the damage only if it decodes the map from a file, one chunk at a time.
+/// The joining member notices the damage only if it decodes the map from a file, chunk by chunk.
 #[tokio::test]
 async fn a_snapshot_that_is_damaged_while_it_is_decoded_is_downloaded_again() {
     static DIRECTORY: Mutex<Option<PathBuf>> = Mutex::new(None);

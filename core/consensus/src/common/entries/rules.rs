@@ -197,12 +197,12 @@ impl fmt::Display for Difference {
             ),
             Self::Tickets { ours } => write!(
                 f,
-                "this node {}, unlike the other node or the stored group; a group's requirement \
-                 is fixed at its creation, so use require_ticket on all of its nodes or on none",
+                "{}, unlike the other node or the stored group; a group's requirement is fixed \
+                 at its creation, so use require_ticket on all of its nodes or on none",
                 if *ours {
-                    "requires tickets"
+                    "this node requires tickets"
                 } else {
-                    "requires no tickets"
+                    "this node requires no tickets"
                 }
             ),
         }

@@ -8,13 +8,13 @@ use smalti_sim::{sleep, timeout};
 use super::cluster::{LOG, run};
 use super::{SECOND, in_memory, soon, until};
 
-type Prices = Map<String, u64>;
+type ShopPrices = Map<String, u64>;
 
 #[test]
 fn dropping_a_writer_does_not_discard_its_writes() {
     run(1, async |cluster| {
         let node = cluster.node("a");
-        let prices = || Prices::builder(&node, "prices").online_writer();
+        let prices = || ShopPrices::builder(&node, "prices").online_writer();
         let log = || Log::<u64>::builder(&node, LOG);
         soon(prices()).await?.insert("bread".into(), 310).await?;
         log().writer().await?.append(7).await?;
@@ -34,9 +34,9 @@ fn dropping_a_writer_does_not_discard_its_writes() {
 fn all_other_members_end_with_their_handles() {
     run(2, async |cluster| {
         let server = cluster.node("a");
-        soon(Prices::builder(&server, "prices").online_writer()).await?;
+        soon(ShopPrices::builder(&server, "prices").online_writer()).await?;
         let node = cluster.node("b");
-        let prices = || Prices::builder(&node, "prices");
+        let prices = || ShopPrices::builder(&node, "prices");
         let has_left = || until(|| node.groups().joined().is_empty());
 
         soon(prices().online_reader()).await?;
@@ -46,7 +46,7 @@ fn all_other_members_end_with_their_handles() {
         has_left().await;
         soon(Leases::<u8>::builder(&node, "locks").online_writer()).await?;
         has_left().await;
-        let absent = || Prices::builder(&node, "absent").with_config(in_memory().join_only());
+        let absent = || ShopPrices::builder(&node, "absent").with_config(in_memory().join_only());
         absent().writer().await?;
         has_left().await;
         assert!(timeout(SECOND, absent().online_writer()).await.is_none());

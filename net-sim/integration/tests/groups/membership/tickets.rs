@@ -127,8 +127,7 @@ fn a_new_host_that_disagrees_is_not_ready() {
         shop.sleep(5).await;
         assert_eq!(shop.ready_count(), 3);
         for host in ["shop-1", "shop-2"] {
-            shop.pods.stop(host).await;
-            shop.pods.start([host]);
+            shop.pods.lose_disks(host, super::seconds(1)).await;
             shop.sleep(40).await;
             assert!(!shop.pods.is_ready(host), "{host}");
         }
