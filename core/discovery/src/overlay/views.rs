@@ -131,10 +131,10 @@ impl Views {
         !self.links.is_empty() || !self.passive.is_empty()
     }
 
-    /// Returns the address of a linked peer.
+    /// Returns the address of a linked peer. A bootstrap peer may have only host names.
     pub(in super::super) fn address_of(&self, peer: &PeerId) -> Option<PeerAddr> {
         let address = &self.links.get(peer)?.address;
-        (!address.addresses.is_empty()).then(|| address.clone())
+        (!address.addresses.is_empty() || !address.hosts.is_empty()).then(|| address.clone())
     }
 
     pub(in super::super) fn random_passive(&self, ctx: &mut Context<'_>) -> Option<PeerAddr> {

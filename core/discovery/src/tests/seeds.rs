@@ -99,6 +99,33 @@ fn bootstrap_peer_without_an_id_accepts_any_responder() {
     }
 }
 
+#[test]
+fn joining_node_syncs_with_a_bootstrap_peer_in_every_notation() {
+    let id = peer(1).id;
+    for at in ["seed:4433", "10.0.0.1:4433"] {
+        for at in [at.to_owned(), format!("{id}@{at}")] {
+            let bootstrap: BootstrapPeer = at.parse().unwrap();
+            let placeholder = bootstrap.peer_or_placeholder().id;
+            let config = Config::builder().with_bootstrap(bootstrap).build().unwrap();
+            let mut single = SingleNode::new(config);
+            single.advance(Duration::from_millis(100));
+            if placeholder != id {
+                let peer = id;
+                single.input(Input::Identified { placeholder, peer });
+            }
+            single.input(Input::Connected(id));
+            let message = Message::NeighborReply {
+                accepted: true,
+                summary: Fingerprint::default(),
+            };
+            let outputs = single.input(Input::Message { from: id, message });
+            let is_sync =
+                |it: &Output| matches!(it, Output::SyncOpen { peer, .. } if peer.id == id);
+            assert!(outputs.iter().any(is_sync), "{at}: {outputs:?}");
+        }
+    }
+}
+
 /// Advances time while all dials fail, and returns the times at which peer `index` was dialled.
 fn dials(single: &mut SingleNode, index: u64, seconds: u64) -> Vec<Instant> {
     let mut dials = Vec::new();
