@@ -35,7 +35,9 @@ impl Warehouse {
 
     /// Sends a parcel, unless an earlier request had the same idempotency key.
     async fn ship(&self, order: u64, idempotency_key: Option<u64>) {
-        sleep(Duration::from_millis(100)).await;
+        // A crash must interrupt this call to expose an early acknowledgement, so the call takes
+        // most of the time between two orders.
+        sleep(Duration::from_millis(400)).await;
         let mut shipments = self.lock();
         if idempotency_key.is_none_or(|key| shipments.idempotency_keys.insert(key)) {
             shipments.orders.push(order);
