@@ -111,6 +111,15 @@ fn settings(operation: Op, config: &Config) -> MemberSettings {
     }
 }
 
+fn request(id: u64, joiner: Joiner, settings: MemberSettings) -> Input {
+    Input::Request(MemberRequest {
+        id: ClaimId(id),
+        joiner,
+        settings: Arc::new(settings),
+        join_only: false,
+    })
+}
+
 impl Progress {
     const fn is_holding(self) -> bool {
         matches!(self, Self::Holding | Self::Opened)
@@ -616,14 +625,6 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
         ours: other_machine.signature,
         theirs: in_memory.signature,
     };
-    let request = |id, joiner, settings| {
-        Input::Request(MemberRequest {
-            id: ClaimId(id),
-            joiner,
-            settings: Arc::new(settings),
-            join_only: false,
-        })
-    };
     for (wanted, refusal) in [
         (in_memory, Refusal::Stored),
         (other_machine, Refusal::Incompatible(difference)),
@@ -658,14 +659,6 @@ fn another_requirement_of_tickets_restarts_no_member_with_data() {
         let accepts = |_: &[u8], _: &Holder<'_>| true;
         let validator = TicketPredicate::new(TicketClass::from("staff"), accepts);
         guarded.validators.push(validator);
-        let request = |id, joiner, settings| {
-            Input::Request(MemberRequest {
-                id: ClaimId(id),
-                joiner,
-                settings: Arc::new(settings),
-                join_only: false,
-            })
-        };
         let mut supervisor = MemberSupervisor::default();
         let passive = request(0, Joiner::Store, settings(Op::Store, &config));
         for input in [passive, Input::Started, Input::Status(CopyState::Available)] {
