@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
+use smalti_base::time::Duration;
 use smalti_base::value::EncodeError;
 use smalti_collections::remote::{CollectionQuery, CollectionReply};
 use smalti_collections::{Command, ElementEncodeError, Operations, Outcome};
@@ -93,18 +94,21 @@ impl CollectionAccess {
             let command = Batch::of(operations);
             return Err(CommandError::Unencodable { command, error }.into());
         }
+        // All steps of a write share one command timeout.
+        let start = commands.tasks.runtime().now();
+        let mut spent = Duration::ZERO;
         // A pop would remove a value that this node may be unable to return.
         if operations.has_pops()
             && let Some(replica) = &self.replica
         {
-            if let Err(error) = commands.wait_for_voters().await {
-                return Err(self.failed(error, operations));
+            match commands.wait_for_voters().await {
+                Ok(waited) => spent = waited,
+                Err(error) => return Err(self.failed(error, operations)),
             }
             if commands.status.borrow().undecodable_values > 0 {
                 replica.snapshot.view().complete()?;
             }
         }
-        let mut first_retry = None;
         let error = loop {
             let mut unverified_keys = None;
             if let Some(replica) = &self.replica {
@@ -116,8 +120,8 @@ impl CollectionAccess {
             // Safety: the group submits nothing until this node has caught up. A node with the
             // wrong key type stops before that, so its keys never reach the other members. The
             // gateway checks the keys of a client.
-            let Executed { version, output } = match commands.execute::<Command<'_>>(command).await
-            {
+            let executed = commands.execute_after::<Command<'_>>(command, spent);
+            let Executed { version, output } = match executed.await {
                 Ok(executed) => executed,
                 // Only the lost output says whether a condition has rejected the command.
                 Err(CommandError::OutputLost) if !is_unconditional => break CommandError::Unknown,
@@ -129,8 +133,8 @@ impl CollectionAccess {
                     Ok(Executed { version, output })
                 }
                 Outcome::Resubmit => {
-                    let now = commands.tasks.runtime().now();
-                    if now.since(*first_retry.get_or_insert(now)) > commands.command_timeout {
+                    spent = commands.tasks.runtime().now().since(start);
+                    if spent >= commands.command_timeout {
                         break CommandError::TimedOut(());
                     }
                     continue;

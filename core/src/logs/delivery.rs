@@ -171,7 +171,8 @@ impl<T> LogDelivery<T> {
     /// Restarts the timeout of this delivery.
     ///
     /// # Errors
-    /// - [`LogRefusal::DeliveryEnded`] if the delivery has timed out.
+    /// - [`LogRefusal::DeliveryEnded`] if the delivery has timed out, or if an earlier delivery of
+    ///   the message has been acknowledged.
     /// - [`LogError::Command`] if no quorum commits the extension in time.
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
     ///

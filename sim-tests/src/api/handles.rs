@@ -282,8 +282,8 @@ impl AppProcess {
         });
         match handle.member().filter(|_| request.method == Method::Open) {
             Some(member) => {
-                // Another handle may have brought the member online before the latest writes.
-                let is_new = !member.status().is_online;
+                // The guarantee covers only the writes before the member has learned of its leader.
+                let is_new = member.status().leader.is_none();
                 let online = member.when().online();
                 let weak = Rc::downgrade(&handle);
                 let task = spawn_local(async move {

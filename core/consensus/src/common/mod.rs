@@ -30,7 +30,7 @@ pub use self::basics::config::{
 };
 pub use self::basics::flow_control::{ReachedLimits, ReplicationLimits};
 pub(crate) use self::basics::limits::LIMIT_MIN;
-pub use self::basics::limits::{DiskLevel, DiskLimits, NodeLimits};
+pub use self::basics::limits::{DiskLevel, DiskLimits, NodeLimits, SnapshotSource, TurnRequest};
 pub(crate) use self::basics::name::SharedNames;
 pub use self::basics::name::{LocalName, NamedVoter, NodeName, Zone};
 pub(crate) use self::basics::throughput;

@@ -60,7 +60,7 @@ impl GroupMachine {
         let node = &mut self.node;
         match input {
             Input::Bonded(peer) => self.on_bonded(now, peer),
-            Input::Unbonded(peer) => self.on_unbonded(now, peer),
+            Input::Unbonded(peer) => self.on_unbonded(now, peer)?,
             Input::Paused(pause) => {
                 node.ctx.slowness.record_pause(&node.ctx.config, &pause);
                 node.ctx.names.record_pause(pause);
@@ -295,18 +295,19 @@ impl GroupMachine {
         self.with_member(|member, node| member.on_bonded(now, node, peer));
     }
 
-    fn on_unbonded(&mut self, now: Instant, peer: PeerId) {
+    fn on_unbonded(&mut self, now: Instant, peer: PeerId) -> Result<(), Exit> {
         let known = self.node.ctx.peers.get(&peer);
         let was_responsive = known.is_some_and(|known| known.liveness == Liveness::Reachable);
         self.forget_peer(now, peer);
         self.node.handshakes.disconnected(&peer);
         self.node.versions.connection_changed(peer);
-        self.with_member(|member, node| {
-            member.on_unbonded(now, node, peer);
+        if let Some(member) = self.stage.active_mut() {
+            member.on_unbonded(now, &self.node, peer)?;
             if was_responsive {
-                member.on_unreachable(now, &mut node.ctx, peer);
+                member.on_unreachable(now, &mut self.node.ctx, peer);
             }
-        });
+        }
+        Ok(())
     }
 
     /// Forgets what `peer` has announced.

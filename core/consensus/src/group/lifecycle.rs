@@ -32,10 +32,13 @@ pub(super) struct Lifecycle {
     leave_by: Option<Instant>,
     /// The deadline of a shutdown. The member stops at the deadline.
     stop_by: Option<Instant>,
+    /// The time until which a restarted member does not conclude that it has the last copy. Its log
+    /// does not list the learners, which have yet to connect.
+    reconnect_by: Option<Instant>,
 }
 
 impl Lifecycle {
-    pub(super) const fn new(checks_readiness: bool) -> Self {
+    pub(super) const fn new(checks_readiness: bool, reconnect_by: Option<Instant>) -> Self {
         let (wait, demotions) = if checks_readiness {
             (VoteWait::Starting, Some(0))
         } else {
@@ -46,6 +49,7 @@ impl Lifecycle {
             demotions,
             leave_by: None,
             stop_by: None,
+            reconnect_by,
         }
     }
 
@@ -58,7 +62,10 @@ impl Lifecycle {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let deadlines = [self.leave_by, self.stop_by].into_iter().flatten();
+        let reconnect_by = self.leave_by.and(self.reconnect_by);
+        let deadlines = [self.leave_by, self.stop_by, reconnect_by]
+            .into_iter()
+            .flatten();
         deadlines.min().filter(|at| *at < Instant::FAR_FUTURE)
     }
 
@@ -127,6 +134,7 @@ impl Lifecycle {
         let ctx = &node.ctx;
         let member = stage.member();
         let is_durable = ctx.disk.is_persistent();
+        self.reconnect_by.take_if(|at| *at <= now);
         // A member that leaves only to rejoin does not end.
         self.leave_by.or(self.stop_by)?;
         if ctx.profile.intent == Intent::Leaving && may_leave(ctx, member) {
@@ -137,7 +145,8 @@ impl Lifecycle {
                 it.raft().is_voter() && it.raft().configuration().voters.len() == 1
             };
             let last_copy = member.filter(is_sole_voter).filter(|_| is_durable);
-            if now >= deadline || last_copy.is_some_and(|it| !has_replacement(ctx, it)) {
+            let is_alone = |it| self.reconnect_by.is_none() && !has_replacement(ctx, it);
+            if now >= deadline || last_copy.is_some_and(is_alone) {
                 self.leave_by = None;
                 node.ctx.event(Event::LeaveRefused(match last_copy {
                     Some(_) => LeaveRefusal::LastCopy,

@@ -14,7 +14,7 @@ use super::transfer::TransferRequest;
 use super::transitions::AbandonedGenerations;
 use crate::context::Context;
 use crate::member::{Exit, GroupMember, Replacement};
-use crate::node::{LocalNode, report_deletions};
+use crate::node::{LocalNode, SEARCH_TIMEOUT, report_deletions};
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
@@ -136,10 +136,11 @@ impl GroupMachine {
             }
             None => Stage::forming(now, replica),
         };
+        let reconnect_by = stage.member().map(|_| now + SEARCH_TIMEOUT);
         let mut machine = Self {
             node,
             stage,
-            lifecycle: Lifecycle::new(options.checks_readiness),
+            lifecycle: Lifecycle::new(options.checks_readiness, reconnect_by),
             transfer: None,
             abandoned: AbandonedGenerations::default(),
             held_events: options.holds_events.then(HeldEvents::default),

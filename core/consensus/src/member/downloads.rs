@@ -12,9 +12,10 @@ use smalti_base::time::{Duration, Instant};
 use crate::context::Context;
 use crate::events::SyncPoint;
 use crate::generations::DownloadedSwitch;
+use crate::raft::Raft;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, can_store};
-use crate::{Config, Index, Member, Position, Snapshot};
+use crate::{Config, Index, Member, Position, Snapshot, TurnRequest};
 
 /// The time for which a pending snapshot waits for the space to copy its events.
 const STALL_MAX: Duration = Duration::from_secs(5);
@@ -94,15 +95,15 @@ impl Downloads {
         }
     }
 
-    /// Returns the index of the snapshot that requires a turn. A snapshot whose events or backups
+    /// Returns the snapshot that requires a turn. A snapshot whose events or backups
     /// are not complete yet must not keep the other groups waiting.
-    pub(super) fn saving(&self, ctx: &Context) -> Option<Index> {
+    pub(super) fn saving(&self, ctx: &Context) -> Option<TurnRequest> {
         match &self.current {
             Download::CatchUp(download) | Download::Refresh(download) => download.saving(),
             Download::Pending(PendingSnapshot::Install(downloaded, Some(_)))
                 if ctx.disk.is_persistent() && ctx.has_backups() =>
             {
-                Some(downloaded.position().index)
+                Some(TurnRequest::local(downloaded.position().index))
             }
             Download::Idle | Download::Pending(_) => None,
         }
@@ -203,7 +204,7 @@ impl Downloads {
     }
 
     /// Sends the next requests of the catch-up, and ends it if it is complete.
-    pub(super) fn send_requests(&mut self, ctx: &mut Context) {
+    pub(super) fn send_requests(&mut self, ctx: &mut Context, raft: &mut Raft) {
         let Some(catch_up) = self.catch_up_mut() else {
             return;
         };
@@ -211,6 +212,7 @@ impl Downloads {
             ctx.send(peer, message);
         }
         if catch_up.is_complete() {
+            raft.record_catch_up();
             self.current = Download::Idle;
         }
     }

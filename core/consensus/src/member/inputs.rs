@@ -7,6 +7,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::downloads::LeaderLog;
+use super::proposals::Proposal;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
@@ -15,8 +16,9 @@ use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
 use crate::{
-    Append, ClockReport, DownloadPart, Envelope, ForceReason, Generation, Hello, Index, Member,
-    Merge, Message, Payload, Position, ReplicaDigest, StopReason, StorageError,
+    Append, Batch, ClockReport, DownloadPart, Envelope, ForceReason, Generation, Hello, Index,
+    Member, Merge, Message, Payload, Position, ReplicaDigest, SessionOwner, StopReason,
+    StorageError,
 };
 
 impl GroupMember {
@@ -82,9 +84,24 @@ impl GroupMember {
         self.sources_changed(now, node);
     }
 
-    pub(crate) fn on_unbonded(&mut self, now: Instant, node: &LocalNode, peer: PeerId) {
+    /// # Errors
+    ///
+    /// An in-memory member without a log abandons its generation once it has lost all members. It
+    /// has acknowledged nothing, and may have joined just as the last member left.
+    pub(crate) fn on_unbonded(
+        &mut self,
+        now: Instant,
+        node: &LocalNode,
+        peer: PeerId,
+    ) -> Result<(), Exit> {
         self.snapshots.cache_mut().forget(&peer);
         self.sources_changed(now, node);
+        let ctx = &node.ctx;
+        let is_empty = !ctx.disk.is_persistent() && self.raft.last() == Position::ZERO;
+        if is_empty && ctx.members().next().is_none() {
+            return Err(Exit::Abandon);
+        }
+        Ok(())
     }
 
     /// Handles a report that the node of `peer` is unreachable or disconnected.
@@ -434,16 +451,21 @@ impl GroupMember {
             Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(ctx, from, intent),
 
-            Message::Forward { batches } => self.on_forward(now, node, from, batches),
-            Message::ForwardProbe { id } if raft.is_leader() => {
-                let last = raft.last().index;
-                ctx.send(from.peer, Message::ForwardProbeReply { id, last });
+            Message::Forward { batches } => {
+                let valid = batches.into_iter().filter(Batch::is_valid);
+                self.on_forward(now, node, from, valid.map(Proposal::Commands));
             }
-            Message::ForwardProbe { .. } => self.reply_not_leader(ctx, from),
+            Message::ForwardProbe { id } => {
+                self.on_forward(now, node, from, [Proposal::Probe { from, id }]);
+            }
             Message::ForwardProbeReply { id, last } => {
                 node.calls.client_mut().probed(from, id, last);
             }
-            Message::OpenSession { run, client } => self.on_open_session(node, from, run, client),
+            Message::OpenSession { run, client } => {
+                let of_client = client.map(|peer| SessionOwner::client(peer, run.id));
+                let owner = of_client.unwrap_or(SessionOwner::new(from, run));
+                self.on_forward(now, node, from, [Proposal::Open(owner)]);
+            }
             Message::NotLeader { term, leader } => {
                 if leader.is_none() && term == raft.term() {
                     raft.on_resigned(ctx, now, from);

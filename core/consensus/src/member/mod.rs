@@ -19,6 +19,7 @@
 //! | Subject | Module |
 //! | --- | --- |
 //! | Catching up with entries or a snapshot | `downloads` |
+//! | Requests that wait for room in the log | `proposals` |
 //! | The times in the log, and ticks | `clock`, `time` |
 //! | The rules under which entries are applied | `rules` |
 //! | Detecting diverged replicas | `digests`, `divergence` |
@@ -32,6 +33,7 @@ mod divergence;
 mod downloads;
 mod inputs;
 mod min_voters;
+mod proposals;
 mod redundancy;
 mod repair;
 mod replacement;
@@ -50,6 +52,7 @@ use self::clock::LogClock;
 use self::digests::ReplicaDigests;
 use self::downloads::Downloads;
 use self::min_voters::VoterWait;
+use self::proposals::Proposals;
 use self::redundancy::FailedVoters;
 use self::repair::Repairs;
 pub(crate) use self::replacement::{Goal, Replacement, ReplacementEnd};
@@ -65,7 +68,7 @@ use crate::replica::{AppliedLog, Applier, Replica};
 use crate::snapshots::{CatchUp, SnapshotServer};
 use crate::{
     Claim, Deletions, Generation, Hello, Index, Member, Payload, Redundancy, Registration,
-    Snapshot, Status, StopReason,
+    Snapshot, Status, StopReason, TurnRequest,
 };
 
 /// The reason why a member does not continue in its generation.
@@ -112,6 +115,7 @@ pub(crate) struct GroupMember {
     applier: Applier,
     snapshots: SnapshotServer,
     downloads: Downloads,
+    proposals: Proposals,
     clock: LogClock,
     rules: RulesProposal,
     digests: ReplicaDigests,
@@ -146,6 +150,7 @@ impl GroupMember {
             snapshots: SnapshotServer::new(now, &node.ctx, &replica, snapshot),
             applier: Applier::new(replica, snapshot),
             downloads: Downloads::default(),
+            proposals: Proposals::default(),
             clock: LogClock::new(node.options.counts_downtime),
             rules: RulesProposal::default(),
             digests: ReplicaDigests::default(),
@@ -302,7 +307,7 @@ impl GroupMember {
             .chain(self.downloads.oversized_len(&node.ctx))
             .max();
         // The member's own snapshot comes first, because it may free the space for a download.
-        status.saving = (self.snapshots.saving())
+        status.saving = (self.snapshots.saving().map(TurnRequest::local))
             .or_else(|| self.downloads.saving(&node.ctx))
             .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();

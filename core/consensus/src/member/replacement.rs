@@ -33,7 +33,7 @@ use crate::replica::{
 use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
 use crate::{
     Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot, Status,
-    StopReason, StorageError, Term, Version,
+    StopReason, StorageError, Term, TurnRequest, Version,
 };
 
 /// The state that replaces the member's.
@@ -117,7 +117,7 @@ impl Replacement {
             && ctx.disk.is_persistent()
         {
             if can_store(ctx, snapshot) {
-                status.saving = Some(snapshot.manifest.position.index);
+                status.saving = Some(TurnRequest::local(snapshot.manifest.position.index));
             } else {
                 status.oversized_download = Some(snapshot.manifest.len);
                 status.flags.is_left_behind = true;

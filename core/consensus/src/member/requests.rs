@@ -1,11 +1,11 @@
 //! Submits the commands and strong reads of this node, its clients and its peers.
 
-use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GroupMember;
 use super::min_voters::lacks_voters;
+use super::proposals::Proposal;
 use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
 use crate::node::{BULK_BYTES, LocalNode, ReadOrigin, pending_bytes_max};
@@ -16,11 +16,10 @@ use crate::{
     SessionOwner, Version,
 };
 
-/// The maximum number of uncommitted entries on a leader. Further commands are dropped, and their
-/// senders retry them.
+/// The maximum number of uncommitted entries and waiting requests on a leader. Further requests are
+/// dropped, and their senders retry them.
 pub(super) const UNCOMMITTED_MAX: u64 = 65_536;
-/// The maximum total size of the uncommitted entries, in bytes. The last entry may exceed the
-/// limit.
+/// The maximum total size of those entries and requests in bytes. The last one may exceed it.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 
 /// Sends `batches` to the leader. A large batch ends its message, so that the leader can replicate
@@ -38,10 +37,52 @@ impl GroupMember {
 
     /// Returns whether a leader must commit or apply entries before it appends more.
     pub(super) fn is_full(&self, ctx: &Context) -> bool {
-        let settled = self.raft.commit().min(ctx.disk.durable_last());
-        self.raft.last().index.0 - settled.0 >= UNCOMMITTED_MAX
+        self.unsettled_count(ctx) >= UNCOMMITTED_MAX
             || self.raft.unsettled_bytes() >= pending_bytes_max(ctx).min(UNCOMMITTED_BYTES_MAX)
             || self.applier.is_backlogged(ctx)
+    }
+
+    /// Returns the number of entries that are not both committed and durable.
+    fn unsettled_count(&self, ctx: &Context) -> u64 {
+        let settled = self.raft.commit().min(ctx.disk.durable_last());
+        self.raft.last().index.0 - settled.0
+    }
+
+    /// Returns whether a leader has no memory for further requests.
+    fn is_overloaded(&self, ctx: &Context) -> bool {
+        self.unsettled_count(ctx) + self.proposals.count() >= UNCOMMITTED_MAX
+            || self.raft.unsettled_bytes() + self.proposals.len_bytes() >= UNCOMMITTED_BYTES_MAX
+    }
+
+    /// Handles a request to this leader, after the requests that wait for room in the log.
+    fn propose(&mut self, now: Instant, node: &mut LocalNode, proposal: Proposal) {
+        self.append_proposals(now, node);
+        self.proposals.push(proposal);
+        self.append_proposals(now, node);
+    }
+
+    /// Handles the waiting requests for which the log has room.
+    fn append_proposals(&mut self, now: Instant, node: &mut LocalNode) {
+        let led = self.accepts_commands(node).then(|| self.raft.term());
+        self.proposals.retain_term(led);
+        while self.proposals.count() > 0
+            && let Some(proposal) = self.proposals.pop(self.is_full(&node.ctx))
+        {
+            let last = self.raft.last().index;
+            match proposal {
+                Proposal::Open(owner) => {
+                    self.raft.append_own(&mut node.ctx, Payload::Open(owner));
+                }
+                Proposal::Commands(batch) => self.append_commands(now, node, batch),
+                Proposal::Probe { from, id } if from == node.ctx.me() => {
+                    node.calls.client_mut().probed(from, id, last);
+                }
+                Proposal::Probe { from, id } => {
+                    node.ctx
+                        .send_to(from, Message::ForwardProbeReply { id, last });
+                }
+            }
+        }
     }
 
     /// Returns whether this member leads, and can append a command now.
@@ -69,50 +110,33 @@ impl GroupMember {
             .append_own(&mut node.ctx, Payload::Commands(batch));
     }
 
-    /// Appends the commands that a member has forwarded.
+    /// Handles the requests that a member has forwarded.
     pub(super) fn on_forward(
         &mut self,
         now: Instant,
         node: &mut LocalNode,
         from: Member,
-        batches: Vec<Batch>,
+        proposals: impl IntoIterator<Item = Proposal>,
     ) {
         if !self.accepts_commands(node) {
-            return self.reply_not_leader(&mut node.ctx, from);
+            let term = self.raft.term();
+            let leader = self.raft.leader();
+            return node
+                .ctx
+                .send(from.peer, Message::NotLeader { term, leader });
         }
-        for batch in batches {
-            if !self.is_full(&node.ctx) && batch.is_valid() {
-                self.append_commands(now, node, batch);
+        for proposal in proposals {
+            if !self.is_overloaded(&node.ctx) {
+                self.propose(now, node, proposal);
             }
         }
-    }
-
-    /// Opens a session for a member, or for its `client`.
-    pub(super) fn on_open_session(
-        &mut self,
-        node: &mut LocalNode,
-        from: Member,
-        run: Run,
-        client: Option<PeerId>,
-    ) {
-        if !self.has_room(node) {
-            return self.reply_not_leader(&mut node.ctx, from);
-        }
-        let of_client = client.map(|peer| SessionOwner::client(peer, run.id));
-        let owner = of_client.unwrap_or(SessionOwner::new(from, run));
-        self.raft.append_own(&mut node.ctx, Payload::Open(owner));
-    }
-
-    pub(super) fn reply_not_leader(&self, ctx: &mut Context, to: Member) {
-        let term = self.raft.term();
-        let leader = self.raft.leader();
-        ctx.send(to.peer, Message::NotLeader { term, leader });
     }
 
     // ---- The commands of this node ----
 
     /// Submits this node's commands to the leader, which may be this member.
     pub(super) fn submit_calls(&mut self, now: Instant, node: &mut LocalNode) {
+        self.append_proposals(now, node);
         node.calls.fence(&mut node.ctx, Some(&self.raft));
         self.voter_wait.update(
             now,
@@ -124,7 +148,9 @@ impl GroupMember {
         node.calls.complete(&mut node.ctx);
         let reachable = self.raft.reachable_leader(&node.ctx);
         let must_wait = match reachable {
-            Some(_) if self.raft.is_leader() => !self.has_room(node),
+            Some(_) if self.raft.is_leader() => {
+                !self.accepts_commands(node) || self.is_overloaded(&node.ctx)
+            }
             // Wait until the generation is confirmed. The leader would reject the request now, and
             // the retry would come only after the forward timeout.
             Some(_) => !self.replica().conflict_state().is_confirmed(),
@@ -134,7 +160,7 @@ impl GroupMember {
         if must_wait {
             return client.postpone(now);
         }
-        // Fairness: a full leader drops forwarded commands, so no sender may use its whole limit.
+        // Fairness: the other senders would wait behind the commands of one that fills the log.
         let shares = self.raft.configuration().voters.len() as u64 + 1;
         client.limit_window(pending_bytes_max(&node.ctx).div_ceil(shares));
         client.detect_loss(self.replica().applied().index);
@@ -145,15 +171,13 @@ impl GroupMember {
         let opened = outgoing.open.then(|| self.session_owner(node));
         if self.raft.is_leader() {
             if let Some(owner) = opened {
-                self.raft.append_own(&mut node.ctx, Payload::Open(owner));
+                self.propose(now, node, Proposal::Open(owner));
             }
             for batch in outgoing.batches {
-                self.append_commands(now, node, batch);
+                self.propose(now, node, Proposal::Commands(batch));
             }
             if let Some(id) = outgoing.probe {
-                node.calls
-                    .client_mut()
-                    .probed(leader, id, self.raft.last().index);
+                self.propose(now, node, Proposal::Probe { from: leader, id });
             }
         } else {
             if let Some(SessionOwner { run, .. }) = opened {
@@ -265,11 +289,9 @@ impl GroupMember {
         self.raft.record_input(&node.ctx, now, InputKind::Waking);
         self.expect_leader_response(now, &mut node.ctx);
         match (request, self.raft.is_leader()) {
-            (_, true) if self.is_full(&node.ctx) => {}
-            (Forwarded::Open(owner), true) => {
-                self.raft.append_own(&mut node.ctx, Payload::Open(owner));
-            }
-            (Forwarded::Commands(batch), true) => self.append_commands(now, node, batch),
+            (_, true) if self.is_overloaded(&node.ctx) => {}
+            (Forwarded::Open(owner), true) => self.propose(now, node, Proposal::Open(owner)),
+            (Forwarded::Commands(it), true) => self.propose(now, node, Proposal::Commands(it)),
             (Forwarded::Open(owner), false) => {
                 let run = owner.run;
                 let client = Some(owner.member.peer);

@@ -246,7 +246,7 @@ impl GroupMember {
         }
         self.limit_downloads(now, &node.ctx);
         self.write_download(&mut node.ctx);
-        self.downloads.send_requests(&mut node.ctx);
+        self.downloads.send_requests(&mut node.ctx, &mut self.raft);
         Ok(())
     }
 

@@ -43,6 +43,7 @@ use self::readiness::ReadinessCheck;
 use self::reads::PendingReads;
 pub(crate) use self::reads::ReadOrigin;
 use self::search::GenerationSearch;
+pub(crate) use self::search::SEARCH_TIMEOUT;
 use self::versions::Versions;
 use crate::clients::GatewayMachine;
 use crate::context::Context;

@@ -13,8 +13,8 @@ use crate::context::{Context, RaftPeer};
 use crate::raft::Raft;
 use crate::replica::ConflictState;
 
-/// The time after which the search ends although a voter is missing.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which a restarted member waits to hear from the other members.
+pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The progress of a member's search, which happens once in each run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -308,7 +308,10 @@ impl Raft {
                 }
             })
         });
-        let mut all: Vec<Contender> = voters.chain(learners).collect();
+        // Liveness: the members to which the leader has given its vote may all want to leave.
+        let is_learner = !configuration.is_voter(&self.me) && self.is_willing(ctx, &self.me);
+        let own = is_learner.then(|| contender(&self.me, Rank::Learner));
+        let mut all: Vec<Contender> = voters.chain(learners).chain(own).collect();
         all.sort_by_key(|it| (it.member != self.me, self.demotions(ctx, &it.member)));
         all
     }
@@ -362,8 +365,12 @@ impl Raft {
             ctx.successor_of(now, &voter.peer).is_some() && !self.is_reachable(ctx, now, voter);
         if has_successor(ctx, voter) || is_replaced || now.since(progress.last_contact) > timeout {
             Some(Rank::Failed)
+        } else if progress.is_suspect {
+            // Liveness: the voter counts again only after its demotion, which must therefore happen
+            // even if no learner can replace it. The group loses no vote that counts.
+            Some(Rank::Leaving)
         } else {
-            (progress.is_suspect || needs_snapshot).then_some(Rank::Unfit)
+            needs_snapshot.then_some(Rank::Unfit)
         }
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct Progress {
     /// The index of the next entry to send.
     pub(crate) next: Index,
     pub(crate) state: ProgressState,
+    /// Whether the member has begun a catch-up, and its log has not matched since.
+    pub(crate) is_joining: bool,
     /// The last index and the size of each in-flight append.
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
@@ -67,6 +69,7 @@ impl Progress {
             matched: Index::ZERO,
             next: last.next(),
             state: ProgressState::Probe { sent: false },
+            is_joining: false,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             heartbeat_round: 0,
@@ -174,6 +177,7 @@ impl Progress {
             && (has_advanced || index == self.matched)
         {
             self.state = ProgressState::Replicate;
+            self.is_joining = false;
             self.clear_in_flight();
             self.next = self.matched.next();
         }
@@ -197,6 +201,7 @@ impl Progress {
         let is_same = matches!(self.state, ProgressState::Probe { .. }) && next == self.next;
         self.next = next;
         self.clear_in_flight();
+        self.is_joining |= catching_up;
         self.state = if catching_up {
             ProgressState::CatchingUp
         } else {

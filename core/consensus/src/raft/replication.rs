@@ -388,7 +388,9 @@ impl Raft {
         let round = append.round;
         let can_wait = append.can_wait;
         let lag = append.commit.0.saturating_sub(self.last().index.0);
-        let is_far_behind = lag > self.config.replication.catch_up_entries;
+        // Liveness: fetching leaves a member a few round trips behind, which can be any number of
+        // entries. The leader therefore sends those that were committed during a catch-up.
+        let is_far_behind = lag > self.config.replication.catch_up_entries && !self.has_fetched;
         // Catch up from other members if the log is far behind, or if the leader has compacted the
         // missing entries. That includes a conflict at the leader's last compacted entry, because
         // the leader cannot probe any earlier entry.
@@ -396,6 +398,7 @@ impl Raft {
             || append.first_retained > self.last().index.next()
             || is_far_behind;
         let outcome = self.accept_append(ctx, append);
+        self.has_fetched &= !matches!(outcome, Some(AppendOutcome::Matched(_)));
         let outcome = match outcome {
             Some(AppendOutcome::Conflict {
                 rejected: refused,
@@ -428,6 +431,10 @@ impl Raft {
         let must_catch_up = is_gap && matches!(outcome, AppendOutcome::Conflict { .. });
         ctx.reached_limits.far_behind |= must_catch_up && is_far_behind;
         must_catch_up
+    }
+
+    pub(crate) const fn record_catch_up(&mut self) {
+        self.has_fetched = true;
     }
 
     /// Runs the consistency check and appends the entries from the current leader. Returns `None`

@@ -80,6 +80,8 @@ pub(crate) struct Raft {
     pub(super) is_needed: bool,
     /// Whether the member has yielded to a rival pre-candidate since it last had a leader.
     pub(super) has_yielded: bool,
+    /// Whether the member has completed a catch-up since its log last matched a leader's.
+    pub(super) has_fetched: bool,
     /// Whether the generation has ended, so that it serves no more reads or writes.
     pub(super) has_ended: bool,
     /// Whether the member has heard from or lost a leader since this flag was last taken.
@@ -113,6 +115,7 @@ impl Raft {
             creation_write: WriteId(0),
             is_needed: false,
             has_yielded: false,
+            has_fetched: false,
             has_ended: false,
             had_leader: false,
             read_indexes: Vec::new(),

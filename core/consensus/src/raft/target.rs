@@ -21,9 +21,9 @@ pub(super) enum Rank {
     Stopping,
     /// A voter that has been unreachable for a long time, or whose node has a new incarnation.
     Failed,
-    /// A voter that was rolled back, needs a snapshot, or no longer wants to vote.
+    /// A voter that needs a snapshot, or no longer wants to vote.
     Unfit,
-    /// A voter that leaves permanently.
+    /// A voter that leaves permanently, or was rolled back.
     Leaving,
 }
 

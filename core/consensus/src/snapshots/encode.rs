@@ -150,7 +150,7 @@ pub(crate) struct SnapshotEncoder {
     encoded: Option<(Position, Summary)>,
     /// The last point whose state could not be restored from its chunks.
     failed: Option<Position>,
-    /// The last point that did not fit on the disk, and the space that it is assumed to need.
+    /// The last point that did not fit on the disk, and the size of the chunks so far.
     too_large: Option<(Position, u64)>,
 }
 
@@ -172,10 +172,12 @@ impl SnapshotEncoder {
         self.encoding = None;
     }
 
-    /// Returns whether a snapshot of `point` may fit on the disk. Only an attempt shows its size.
-    pub(crate) fn fits(&self, point: &Frozen, ctx: &Context) -> bool {
+    /// Returns whether a snapshot of `point` may fit on the disk. Only an attempt shows its size,
+    /// so a failed one is repeated only with much more space, or with any more if it `is_forced`.
+    pub(crate) fn fits(&self, point: &Frozen, ctx: &Context, is_forced: bool) -> bool {
+        let factor = if is_forced { 1 } else { 2 };
         self.too_large
-            .is_none_or(|(at, len)| at != point.position || len <= len_max(ctx))
+            .is_none_or(|(at, len)| at != point.position || factor * len <= len_max(ctx))
     }
 
     /// Returns the index of the current encoding, if it is for the store.
@@ -349,9 +351,8 @@ impl SnapshotEncoder {
             .iter()
             .fold(encoding.manifest.len, |len, it| len + it.1.len() as u64);
         if matches!(encoding.destination, Destination::Store(_)) && len > len_max(ctx) {
-            // The rest is unknown, so the point is tried again only with much more space.
             self.encoding = None;
-            self.too_large = Some((position, 2 * len));
+            self.too_large = Some((position, len));
             return discard_staged(ctx);
         }
         encoding.manifest.len = len;

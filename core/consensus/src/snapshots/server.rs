@@ -374,8 +374,8 @@ impl SnapshotServer {
         };
         let is_awaited = !self.waiting.is_empty();
         let is_durable = ctx.disk.is_persistent();
-        let is_saved =
-            self.writer.should_save(point.position.index) && self.encoder.fits(point, ctx);
+        let is_saved = self.writer.should_save(point.position.index)
+            && self.encoder.fits(point, ctx, is_forced);
         let is_base = |base: &Arc<Frozen>| Arc::ptr_eq(base, point);
         let is_new = is_saved || !(is_durable || self.base.as_ref().is_some_and(is_base));
         if !is_new && !is_awaited {
@@ -575,11 +575,20 @@ impl SnapshotServer {
             // stay within the budget even if the state is large.
             (ctx.config.snapshot_bytes, distance.min(memory_share(ctx)))
         };
-        let (longest, shortest) = self.writer.windows(covered, sizes, &ctx.config, log);
+        let windows = self.writer.windows(covered, sizes, &ctx.config, log);
         // A leader exceeds its budget rather than make a busy follower download a snapshot.
         let connected = raft.followers().filter(|(it, _)| ctx.is_connected(it));
-        let needed = connected.map(|(_, progress)| progress.matched.next());
-        let wanted = needed.fold(shortest, Index::min).max(longest);
+        let needed = connected.map(|(member, progress)| {
+            // Liveness: a catch-up ends only at an entry that the leader still has.
+            let is_joining = progress.is_joining && !raft.is_disk_full(ctx, member);
+            let lowest = if is_joining {
+                windows.catching_up
+            } else {
+                windows.lagging
+            };
+            progress.matched.next().max(lowest)
+        });
+        let wanted = needed.fold(windows.always.max(windows.lagging), Index::min);
         let seen = (wanted, self.cache.changes());
         if wanted <= log.first_retained() {
             return;

@@ -32,6 +32,16 @@ pub(crate) fn stage_snapshot(ctx: &mut Context, snapshot: &Snapshot) {
     }
 }
 
+/// The first indexes that a member retains below its snapshot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogWindows {
+    pub(crate) always: Index,
+    /// The limit for a follower that lags.
+    pub(crate) lagging: Index,
+    /// The limit for a follower that is catching up, which ignores [`Config::log_window`].
+    pub(crate) catching_up: Index,
+}
+
 /// Saves the snapshots of a durable member. An in-memory member saves none.
 #[derive(Debug)]
 pub(crate) struct SnapshotWriter {
@@ -41,7 +51,7 @@ pub(crate) struct SnapshotWriter {
     /// The index of the durable snapshot.
     saved: Index,
     /// The last result of `windows`, and the snapshot index and the sizes that it is for.
-    windows: ((Index, Index), (Index, (u64, u64))),
+    windows: (LogWindows, (Index, (u64, u64))),
     /// Whether the last completed snapshot is damaged.
     is_damaged: bool,
     /// The write that completes the replacement of a damaged snapshot, until it is durable.
@@ -63,7 +73,7 @@ impl SnapshotWriter {
                 .into_iter()
                 .collect(),
             saved: Index::ZERO,
-            windows: ((Index::ZERO, Index::ZERO), (Index::ZERO, (0, 0))),
+            windows: (LogWindows::default(), (Index::ZERO, (0, 0))),
             is_damaged: false,
             repair: None,
             compacting: WriteId(0),
@@ -118,18 +128,23 @@ impl SnapshotWriter {
         }
     }
 
-    /// Returns the first index to retain below the snapshot at `covered`, so that slightly lagging
-    /// members need no snapshot: for a window of at most each of the two `sizes` in bytes.
+    /// Returns the entries to retain below the snapshot at `covered`, so that lagging members need
+    /// no snapshot. `sizes` are the limits in bytes with and without such a member.
     pub(crate) fn windows(
         &mut self,
         covered: Index,
         sizes: (u64, u64),
         config: &Config,
         log: &Log,
-    ) -> (Index, Index) {
+    ) -> LogWindows {
         if self.windows.1 != (covered, sizes) {
             let from = |bytes| log.window_from(covered, config.log_window, bytes);
-            self.windows = ((from(sizes.0), from(sizes.1)), (covered, sizes));
+            let windows = LogWindows {
+                always: from(sizes.1),
+                lagging: from(sizes.0),
+                catching_up: log.window_from(covered, u64::MAX, sizes.0),
+            };
+            self.windows = (windows, (covered, sizes));
         }
         self.windows.0
     }

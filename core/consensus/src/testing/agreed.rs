@@ -78,6 +78,8 @@ pub struct GenerationHistory {
 pub(super) struct Departures {
     /// Peers that were asked to leave.
     pub(super) leaving: BTreeSet<PeerId>,
+    /// The members whose store was rolled back, which do not count until they have been demoted.
+    pub(super) rolled_back: BTreeSet<Member>,
     /// Peers that an operator has removed.
     pub(super) removed: BTreeSet<PeerId>,
 }
@@ -301,7 +303,9 @@ impl GenerationHistory {
             let old = before.new_voters().count();
             let new = configuration.new_voters().count();
             let may_go = |it: &Member| {
-                departures.leaving.contains(&it.peer) || departures.removed.contains(&it.peer)
+                departures.leaving.contains(&it.peer)
+                    || departures.removed.contains(&it.peer)
+                    || departures.rolled_back.contains(it)
             };
             assert!(
                 new >= old.min(3) || before.voters.iter().any(may_go),

@@ -38,8 +38,6 @@ pub struct Ledger {
     departures: Departures,
     /// Members that have left.
     left: BTreeSet<Member>,
-    /// Members whose disks were rolled back.
-    rolled_back: BTreeSet<Member>,
 }
 
 impl Ledger {
@@ -126,13 +124,13 @@ impl Ledger {
 
     /// Records that a member's disk was rolled back, so that the member has lost its promises.
     pub(super) fn record_rollback(&mut self, member: Member) {
-        self.rolled_back.insert(member);
+        self.departures.rolled_back.insert(member);
     }
 
     /// Returns whether a member's disk was ever rolled back.
     #[must_use]
     pub fn was_rolled_back(&self, member: &Member) -> bool {
-        self.rolled_back.contains(member)
+        self.departures.rolled_back.contains(member)
     }
 
     // ---- Steps ----

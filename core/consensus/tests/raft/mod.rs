@@ -56,6 +56,8 @@ scripts! {
     catch_up {
         all_members_take_identical_snapshots
         only_committed_entries_are_served
+        the_leader_retains_its_log_for_a_member_that_catches_up
+        the_leader_sends_the_entries_of_the_meantime
         the_log_above_a_snapshot_in_transfer_is_retained
         with_a_snapshot
         with_entries_from_several_members
@@ -136,11 +138,6 @@ scripts! {
         an_unreadable_snapshot_is_read_or_downloaded_again
     }
     membership {
-        voters_spread_over_the_zones
-        five_become_three_before_two_have_stopped
-        a_member_on_probation_is_not_ready
-        a_probation_ends_while_the_leadership_follows_the_handles
-        a_successor_by_name_replaces_a_voter
         a_change_on_only_one_member_waits_for_its_quorum
         a_crash_loop_does_not_stop_the_group
         a_demoted_member_waits_longer
@@ -149,38 +146,44 @@ scripts! {
         a_full_stop_does_not_wait
         a_group_of_one_waits_for_learners_that_keep_up
         a_joint_configuration_needs_both_majorities
+        a_leader_without_a_quorum_changes_no_voters
         a_member_is_not_ready_before_it_votes
+        a_member_on_probation_is_not_ready
+        a_probation_ends_while_the_leadership_follows_the_handles
         a_removed_voter_receives_its_removal_only_after_commit
+        a_restarted_sole_voter_waits_for_its_learners
         a_rolling_restart_keeps_the_voters
-        an_unreachable_voter_of_three_is_replaced_by_one_learner
         a_sole_durable_voter_keeps_its_vote_at_shutdown
         a_sole_voter_may_forget_a_joint_configuration
-        a_voter_that_returns_before_its_removal_stays
-        one_learner_makes_an_even_voter_count_odd
+        a_stale_incarnation_does_not_remove_its_successor
+        a_successor_by_name_replaces_a_voter
         a_voter_that_becomes_an_observer_loses_its_vote
+        a_voter_that_returns_before_its_removal_stays
         an_observer_never_votes
         an_observer_that_was_a_voter_is_replaced
         an_observer_with_the_longest_log_leads_temporarily
+        an_unreachable_voter_of_three_is_replaced_by_one_learner
+        five_become_three_before_two_have_stopped
         five_become_three_when_two_are_unreachable
-        a_stale_incarnation_does_not_remove_its_successor
         leave
-        leave_while_another_voter_is_down
-        leave_of_three_while_another_voter_is_down
         leave_does_not_transfer_leadership_to_an_observer
         leave_does_not_wait_for_the_next_heartbeat
         leave_of_a_learner_of_a_lone_voter
         leave_of_the_only_voter
+        leave_of_three_while_another_voter_is_down
         leave_of_two_while_they_become_voters
+        leave_while_another_voter_is_down
         one_becomes_three
         one_change_at_a_time
+        one_learner_makes_an_even_voter_count_odd
+        recovery_does_not_wait_for_a_departed_member
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
         the_target_voters_reply_before_they_are_proposed
-        a_leader_without_a_quorum_changes_no_voters
         three_become_five
         three_with_an_unreachable_voter_stay_three
         two_in_a_crash_loop_do_not_vote
-        recovery_does_not_wait_for_a_departed_member
+        voters_spread_over_the_zones
     }
     merging {
         a_request_for_the_state_follows_the_first_hello
@@ -281,20 +284,21 @@ scripts! {
         the_last_voter_is_verified_before_another_leaves
     }
     replication {
-        commands_wait_for_the_minimum_of_voters
-        a_shrinking_group_refuses_commands_before_the_change_commits
-        too_few_voters_refuse_only_commands
         a_flapping_bond_loses_nothing
         a_heartbeat_precedes_a_large_command_that_wakes_the_group
+        a_shrinking_group_refuses_commands_before_the_change_commits
         an_acknowledgement_is_durable
         an_acknowledgement_of_an_earlier_incarnation_is_not_counted
         an_append_that_conflicts_with_the_snapshot_is_rejected
+        commands_wait_for_the_minimum_of_voters
+        commands_wait_in_order_for_room_in_the_log
         conflict
         flow_control
         learners_are_not_counted
         lost_append
         only_entries_of_its_own_term_are_committed_by_counting
         reordered_appends
+        too_few_voters_refuse_only_commands
     }
     sessions {
         a_command_is_not_retried_after_its_term
@@ -318,23 +322,24 @@ scripts! {
     }
     storage {
         a_command_of_a_rolled_back_run_is_not_mistaken_for_a_duplicate
+        a_detected_rollback_is_remembered_across_terms
         a_failed_write_stops_the_member
-        a_leader_with_a_stuck_disk_resigns
+        a_late_acknowledgement_of_an_earlier_run_proves_nothing
         a_late_message_of_an_earlier_run_on_a_later_connection
         a_late_message_of_an_earlier_run_proves_nothing
-        a_late_acknowledgement_of_an_earlier_run_proves_nothing
+        a_leader_with_a_stuck_disk_resigns
         a_new_leader_does_not_count_a_rolled_back_voter
+        a_rollback_is_detected_despite_a_higher_run_number
         a_rolled_back_member_is_not_elected
         a_rolled_back_member_is_served
         a_rolled_back_member_votes_again_once_demoted
         a_rolled_back_store_is_not_counted
         a_rolled_back_voter_does_not_keep_a_leader_in_office
-        a_rollback_is_detected_despite_a_higher_run_number
+        a_rolled_back_voter_of_three_counts_again
         a_store_rolled_back_to_an_earlier_boot
         the_leader_counts_itself_once_its_own_write_is_durable
         the_log_is_dropped_only_below_a_durable_snapshot
         truncation_by_a_later_leader_is_not_a_rollback
-        a_detected_rollback_is_remembered_across_terms
     }
 }
 

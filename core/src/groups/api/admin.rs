@@ -9,7 +9,7 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::{Generation, Input, LeadershipPreference, Retention, TransferError};
 
-use super::commands::SendMode;
+use super::commands::{SendMode, SendOptions};
 use super::conditions::GroupConditions;
 use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
@@ -336,7 +336,11 @@ impl GroupAdmin {
     pub async fn set_retention(&self, retention: Retention) -> Result<(), CommandError<()>> {
         let group = &self.membership;
         let outcomes = group
-            .send(retention.command(), None, 1, SendMode::CancelSafe)
+            .send(
+                retention.command(),
+                1,
+                SendOptions::new(SendMode::CancelSafe),
+            )
             .await;
         let outcomes = outcomes.ok_or_else(|| CommandError::Stopped {
             command: (),

@@ -41,6 +41,26 @@ pub(in crate::groups) enum SendMode {
     CancelSafe,
 }
 
+/// How commands are submitted.
+#[derive(Clone, Copy)]
+pub(in crate::groups) struct SendOptions {
+    pub(in crate::groups) mode: SendMode,
+    /// The only term in which the commands may be applied.
+    pub(in crate::groups) term: Option<Term>,
+    /// The part of the command timeout that has already passed.
+    pub(in crate::groups) spent: Duration,
+}
+
+impl SendOptions {
+    pub(in crate::groups) const fn new(mode: SendMode) -> Self {
+        Self {
+            mode,
+            term: None,
+            spent: Duration::ZERO,
+        }
+    }
+}
+
 /// The handles' side of the queue of a worker.
 #[derive(Clone)]
 pub(crate) struct CommandQueue {
@@ -79,9 +99,22 @@ impl Deref for CommandSender {
 impl CommandSender {
     /// Executes a command that `C` encodes. `C` must match the group's state.
     pub(crate) async fn execute<C: CommandCodec>(&self, command: C::Command) -> ExecuteResult<C> {
+        self.execute_after::<C>(command, Duration::ZERO).await
+    }
+
+    /// Executes a command for an operation that has already `spent` a part of the command timeout.
+    pub(crate) async fn execute_after<C: CommandCodec>(
+        &self,
+        command: C::Command,
+        spent: Duration,
+    ) -> ExecuteResult<C> {
         let span = tracing::debug_span!("execute", group = %self.name);
         let executed = async {
-            let pending = Submitted::<C>::feed(self, command, None, SendMode::Ordered).await?;
+            let options = SendOptions {
+                spent,
+                ..SendOptions::new(SendMode::Ordered)
+            };
+            let pending = Submitted::<C>::feed(self, command, options).await?;
             pending.await
         };
         executed.instrument(span).await
@@ -112,14 +145,16 @@ impl CommandQueue {
         self.events.send(event).is_ok()
     }
 
-    /// Waits until the voters' versions are known, or the group has stopped.
+    /// Waits until the voters' versions are known, or the group has stopped. Returns the time that
+    /// this has taken.
     ///
     /// # Errors
     /// Fails after the command timeout, or if the generation is sealed.
-    pub(crate) async fn wait_for_voters(&self) -> Result<(), CommandError<()>> {
+    pub(crate) async fn wait_for_voters(&self) -> Result<Duration, CommandError<()>> {
         if self.knows_voters.load(Ordering::Relaxed) {
-            return Ok(());
+            return Ok(Duration::ZERO);
         }
+        let start = self.tasks.runtime().now();
         let is_settled = |status: &GroupStatus| {
             status.flags.is_ready || status.flags.awaits_vote || status.is_sealed()
         };
@@ -137,7 +172,7 @@ impl CommandQueue {
             return Err(CommandError::Conflict { command, conflict });
         }
         self.knows_voters.store(true, Ordering::Relaxed);
-        Ok(())
+        Ok(self.tasks.runtime().now().since(start))
     }
 
     /// Checks that all voters support a command that requires the version `required`.
@@ -153,16 +188,15 @@ impl CommandQueue {
     pub(in crate::groups) async fn send(
         &self,
         commands: Commands,
-        term: Option<Term>,
         cost: usize,
-        mode: SendMode,
+        options: SendOptions,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
         let permit = if self.backlog.is_empty()
             && let Ok(permit) = self.budget.try_acquire_many(permits)
         {
             permit
-        } else if mode == SendMode::CancelSafe {
+        } else if options.mode == SendMode::CancelSafe {
             let acquire = pin!(self.budget.acquire_many(permits));
             Budgeted::new(acquire).await.ok()?
         } else {
@@ -170,7 +204,7 @@ impl CommandQueue {
             let tasks = self.tasks.clone();
             let timeout = self.command_timeout;
             let submit =
-                Box::new(move || Self::submit(&events, &tasks, commands, term, cost, timeout));
+                Box::new(move || Self::submit(&events, &tasks, commands, cost, options, timeout));
             let submitted = self
                 .backlog
                 .push(&self.tasks, &self.budget, permits, submit);
@@ -182,8 +216,8 @@ impl CommandQueue {
             &self.events,
             &self.tasks,
             commands,
-            term,
             cost,
+            options,
             self.command_timeout,
         )
     }
@@ -194,17 +228,17 @@ impl CommandQueue {
         events: &mpsc::UnboundedSender<Event>,
         tasks: &Tasks,
         commands: Commands,
-        term: Option<Term>,
         cost: usize,
+        options: SendOptions,
         timeout: Duration,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
             commands,
-            term,
+            term: options.term,
             cost,
             reply,
-            sent: tasks.runtime().now(),
+            sent: tasks.runtime().now() - options.spent,
             timeout,
         };
         events.send(event).is_ok().then_some(answer)

@@ -13,7 +13,7 @@ use tracing::Instrument;
 
 use super::admin::GroupAdmin;
 use super::builder::COMMAND_TIMEOUT;
-use super::commands::{CommandSender, SendMode};
+use super::commands::{CommandSender, SendMode, SendOptions};
 use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
 use super::service::ClientService;
@@ -237,8 +237,11 @@ impl<M: StateMachine> Group<M> {
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
         let span = tracing::debug_span!("execute", group = %self.membership.name);
         let commands = self.commands();
-        let pending =
-            Submitted::<Adapter<M>>::feed(&commands, command, Some(term), SendMode::Ordered);
+        let options = SendOptions {
+            term: Some(term),
+            ..SendOptions::new(SendMode::Ordered)
+        };
+        let pending = Submitted::<Adapter<M>>::feed(&commands, command, options);
         async { pending.await?.await }.instrument(span).await
     }
 
@@ -303,9 +306,13 @@ impl<M: StateMachine> Group<M> {
     pub async fn feed(&self, command: M::Command) -> Result<Pending<M>, CommandError<M::Command>> {
         // A loop that only feeds commands must not starve the other tasks.
         cooperate().await;
-        Submitted::feed(&self.commands(), command, None, SendMode::CancelSafe)
-            .await
-            .map(Pending)
+        Submitted::feed(
+            &self.commands(),
+            command,
+            SendOptions::new(SendMode::CancelSafe),
+        )
+        .await
+        .map(Pending)
     }
 
     /// Submits commands in order, and returns a future for their results.

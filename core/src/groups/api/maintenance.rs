@@ -67,8 +67,8 @@ impl Groups {
     async fn announce_turns(self) {
         let mut saving = self.0.resources.saving.subscribe();
         while saving.changed().await.is_ok() {
-            let first = saving.borrow().front().copied();
-            if let Some((group, _)) = first {
+            let holders = saving.borrow().holders();
+            for (group, _) in holders {
                 self.send_event(group, Event::LimitsChanged);
             }
         }

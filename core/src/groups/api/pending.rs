@@ -7,10 +7,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use smalti_consensus::{
-    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Term, Version,
+    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
 };
 
-use super::commands::{BUDGET, CommandQueue, CommandSender, SendMode};
+use super::commands::{BUDGET, CommandQueue, CommandSender, SendMode, SendOptions};
 use crate::groups::error::CommandError;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::codec::{CommandCodec, decode_reply};
@@ -186,20 +186,20 @@ impl<C: CommandCodec> Submitted<C> {
     pub(super) async fn feed(
         group: &CommandSender,
         command: C::Command,
-        term: Option<Term>,
-        mode: SendMode,
+        mut options: SendOptions,
     ) -> Result<Self, CommandError<C::Command>> {
         let mut span = Span::start(Activity::Command(&group.name));
         let ready = group.wait_for_voters().await;
+        options.spent += ready.clone().unwrap_or_default();
         let mut commands = CommandsBuilder::default();
-        let cost = match ready.and_then(|()| encode::<C>(&command, group, &mut commands)) {
+        let cost = match ready.and_then(|_| encode::<C>(&command, group, &mut commands)) {
             Ok(cost) => cost,
             Err(error) => {
                 span.end(observer::Outcome::Failed(&error));
                 return Err(error.map(|()| command));
             }
         };
-        match group.send(commands.take(), term, cost, mode).await {
+        match group.send(commands.take(), cost, options).await {
             Some(answer) => Ok(Self {
                 answer,
                 command: Some(command),
@@ -294,6 +294,10 @@ impl<C: CommandCodec> SubmittedMany<C> {
     ) -> Self {
         let span = Span::start(Activity::Command(&group.name));
         let ready = group.wait_for_voters().await;
+        let options = SendOptions {
+            spent: ready.clone().unwrap_or_default(),
+            ..SendOptions::new(SendMode::Ordered)
+        };
         let commands = commands.into_iter();
         let count = commands.size_hint().0;
         let mut pending = Self {
@@ -311,7 +315,7 @@ impl<C: CommandCodec> SubmittedMany<C> {
         for command in commands {
             let written = ready
                 .clone()
-                .and_then(|()| encode::<C>(&command, group, &mut encoded));
+                .and_then(|_| encode::<C>(&command, group, &mut encoded));
             match written {
                 Ok(command_cost) => cost += command_cost,
                 Err(error) => request.refused.push((request.commands.len(), error)),
@@ -320,24 +324,28 @@ impl<C: CommandCodec> SubmittedMany<C> {
             if cost >= REQUEST_COST {
                 let request = std::mem::take(&mut request);
                 pending
-                    .send(request, encoded.take(), std::mem::take(&mut cost))
+                    .send(request, encoded.take(), std::mem::take(&mut cost), options)
                     .await;
             }
         }
-        pending.send(request, encoded.take(), cost).await;
+        pending.send(request, encoded.take(), cost, options).await;
         pending
     }
 
-    async fn send(&mut self, request: CommandBatch<C::Command>, encoded: Commands, cost: usize) {
+    async fn send(
+        &mut self,
+        request: CommandBatch<C::Command>,
+        encoded: Commands,
+        cost: usize,
+        options: SendOptions,
+    ) {
         let answer = if encoded.is_empty() {
             let (reply, answer) = oneshot::channel();
             // This cannot fail, because the receiver is still in scope.
             let _ = reply.send(Outcomes::default());
             Some(answer)
         } else {
-            self.group
-                .send(encoded, None, cost, SendMode::Ordered)
-                .await
+            self.group.send(encoded, cost, options).await
         };
         self.requests.push_back(SentBatch { request, answer });
     }

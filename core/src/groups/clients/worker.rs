@@ -187,7 +187,7 @@ impl ClientWorker {
             // A steady flow of one kind of input must not starve the others.
             events
                 .extend(std::iter::from_fn(|| commands.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
-            events.drain(..).for_each(|event| self.execute(now, event));
+            events.drain(..).for_each(|event| self.execute(event));
             requests.extend(std::iter::from_fn(|| reads.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
             requests
                 .drain(..)
@@ -204,7 +204,7 @@ impl ClientWorker {
             .filter(|_| self.machine.has_session());
         self.machine.stop();
         while let Ok(event) = commands.try_recv() {
-            self.execute(runtime.now(), event);
+            self.execute(event);
         }
         let tasks = self.queue.tasks.clone();
         drop((self, reads));
@@ -229,7 +229,7 @@ impl ClientWorker {
         self.stop_reason.clone()
     }
 
-    fn execute(&mut self, now: Instant, event: Event) {
+    fn execute(&mut self, event: Event) {
         // Handles send no other events to a client.
         if let Event::Execute {
             commands,
@@ -241,7 +241,7 @@ impl ClientWorker {
         } = event
         {
             let count = commands.count() as usize;
-            let first = self.calls.open(now, sent, timeout, count, cost, reply);
+            let first = self.calls.open(sent, timeout, count, cost, reply);
             if let Err(rejection) = self.machine.execute(first, commands) {
                 self.reject(first, count, &rejection);
             }

@@ -134,11 +134,10 @@ impl PendingCalls {
     }
 
     /// Adds a request of `count` calls that holds `cost` permits. Returns the id of the first call,
-    /// and the other ids are consecutive. The calls time out after `timeout`, and are answered
-    /// without an outcome after twice that time.
+    /// and the other ids are consecutive. The calls time out `timeout` after they were `sent`,
+    /// and are answered without an outcome after twice that time.
     pub(in crate::groups) fn open(
         &mut self,
-        now: Instant,
         sent: Instant,
         timeout: Duration,
         count: usize,
@@ -147,7 +146,7 @@ impl PendingCalls {
     ) -> CallId {
         let first = self.next;
         self.next += count as u64;
-        self.deadlines.insert((now + timeout, first));
+        self.deadlines.insert((sent + timeout, first));
         self.requests.push_back(CallRequest {
             first,
             outcomes: Outcomes::default(),
@@ -155,7 +154,7 @@ impl PendingCalls {
             count,
             open: count,
             sent,
-            deadline: now + timeout,
+            deadline: sent + timeout,
             grace: Some(timeout),
             reply: Some(reply),
         });
@@ -258,7 +257,7 @@ mod tests {
     ) -> (Vec<CallId>, oneshot::ReplyReceiver<Outcomes>) {
         let (reply, answer) = oneshot::channel();
         let now = Instant::ZERO + SECOND * at as u32;
-        let first = calls.open(now, now, SECOND, count, count, reply).0;
+        let first = calls.open(now, SECOND, count, count, reply).0;
         ((first..first + count as u64).map(CallId).collect(), answer)
     }
 
@@ -352,7 +351,7 @@ mod tests {
     fn a_later_request_with_a_shorter_timeout_times_out_first() {
         let mut calls = calls();
         let now = Instant::ZERO;
-        let slow = calls.open(now, now, 10 * SECOND, 1, 1, oneshot::channel().0);
+        let slow = calls.open(now, 10 * SECOND, 1, 1, oneshot::channel().0);
         let (fast, _answer) = open(&mut calls, 0, 1);
         assert_eq!(calls.handle_timeout(now + SECOND), fast);
         assert_eq!(calls.handle_timeout(now + 2 * SECOND), []);

@@ -351,7 +351,7 @@ impl GroupWorker {
                 if let Some(outcome) = injected_failure(count) {
                     return self.reject_commands(count, cost, reply, &outcome);
                 }
-                let first = self.calls.open(now, sent, timeout, count, cost, reply);
+                let first = self.calls.open(sent, timeout, count, cost, reply);
                 match term {
                     Some(term) => Input::ExecuteInTerm(term, first, commands),
                     None => Input::ExecuteMany(first, commands),

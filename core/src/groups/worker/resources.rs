@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{Deletions, DiskLimits, Index, NodeLimits};
+use smalti_consensus::{Deletions, DiskLimits, NodeLimits, SnapshotSource, TurnRequest};
 
 use crate::groups::status::metrics::DiskMetrics;
 use crate::store::Store;
@@ -21,10 +21,23 @@ pub(crate) const CACHE_BYTES: u64 = 32 << 20;
 /// The requirements of one group's snapshots on the disk.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SnapshotNeeds {
-    /// The index of the snapshot that the group is saving.
-    pub(super) saving: Option<Index>,
+    /// The snapshot that the group is saving.
+    pub(super) saving: Option<TurnRequest>,
     /// Whether the group lacks the space for a download.
     pub(super) is_cramped: bool,
+}
+
+/// The snapshots that the groups of a node are saving, the oldest first.
+#[derive(Default)]
+pub(in crate::groups) struct SnapshotTurns(VecDeque<(GroupId, TurnRequest)>);
+
+impl SnapshotTurns {
+    /// Returns the oldest snapshot from each source.
+    pub(in crate::groups) fn holders(&self) -> Vec<(GroupId, TurnRequest)> {
+        let first = |source| self.0.iter().find(|(_, it)| it.source == source).copied();
+        let sources = [SnapshotSource::Local, SnapshotSource::Download];
+        sources.into_iter().filter_map(first).collect()
+    }
 }
 
 /// The shared resources of a node's groups.
@@ -36,9 +49,8 @@ pub(in crate::groups) struct NodeResources {
     demands: Mutex<BTreeMap<GroupId, u64>>,
     /// The number of bytes that any one group may cache.
     pub(in crate::groups) cache_share: watch::Sender<u64>,
-    /// The snapshots that the groups are saving, the oldest first. Only a change of the first one
-    /// is announced.
-    pub(in crate::groups) saving: watch::Sender<VecDeque<(GroupId, Index)>>,
+    /// Only a change of the [holders](SnapshotTurns::holders) is announced.
+    pub(in crate::groups) saving: watch::Sender<SnapshotTurns>,
     /// The groups that wait for the space to download a snapshot.
     pub(in crate::groups) cramped: watch::Sender<BTreeSet<GroupId>>,
     disk: Mutex<DiskMetrics>,
@@ -56,7 +68,7 @@ impl NodeResources {
             cache_bytes,
             demands: Mutex::default(),
             cache_share: watch::Sender::new(cache_bytes),
-            saving: watch::Sender::new(VecDeque::new()),
+            saving: watch::Sender::new(SnapshotTurns::default()),
             cramped: watch::Sender::new(BTreeSet::new()),
             disk: Mutex::default(),
             damaged: Mutex::default(),
@@ -67,14 +79,14 @@ impl NodeResources {
     /// Returns the current limits of a group.
     pub(super) fn limits(&self, group: GroupId, is_durable: bool) -> NodeLimits {
         let store = self.store.as_ref().filter(|_| is_durable);
-        let first = self.saving.borrow().front().copied();
+        let mut holders = self.saving.borrow().holders().into_iter();
         let mut disk = store.map_or_else(DiskLimits::default, |store| store.limits().get());
         // Liveness: the logs of the other groups may occupy the space that the download needs.
         disk.is_awaited = is_durable && !self.cramped.borrow().is_empty();
         NodeLimits {
             disk,
             cache_bytes: self.cache_share.get(),
-            turn: first.and_then(|(of, index)| (of == group).then_some(index)),
+            turn: holders.find_map(|(of, request)| (of == group).then_some(request.index)),
         }
     }
 
@@ -88,10 +100,12 @@ impl NodeResources {
             }
         });
         self.saving.send_if_modified(|saving| {
-            let first = saving.front().copied();
-            saving.retain(|(other, _)| *other != group);
-            saving.extend(needs.saving.map(|index| (group, index)));
-            saving.front().copied() != first
+            let before = saving.holders();
+            saving.0.retain(|(other, _)| *other != group);
+            saving
+                .0
+                .extend(needs.saving.map(|request| (group, request)));
+            saving.holders() != before
         });
     }
 

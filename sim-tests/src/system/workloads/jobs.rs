@@ -283,7 +283,10 @@ impl Jobs {
     async fn extend(&self, replica: &Replica, delivery: &LogDelivery<LogMessage>) {
         let actor = self.run.actor(replica);
         let has_ended = |error: &_| {
-            matches!(error, LogError::Refused(LogRefusal::DeliveryEnded)) && delivery.is_expired()
+            // The late acknowledgement of an earlier delivery ends this one too.
+            let is_processed = self.processed.borrow().contains(&delivery.message.id);
+            matches!(error, LogError::Refused(LogRefusal::DeliveryEnded))
+                && (delivery.is_expired() || is_processed)
         };
         let kind = kind_on(replica, EXTEND);
         drop(actor.request(kind, delivery.extend(), has_ended).await);

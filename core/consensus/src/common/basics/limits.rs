@@ -89,6 +89,34 @@ impl Default for DiskLimits {
     }
 }
 
+/// A snapshot that requires a [turn](NodeLimits::turn).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TurnRequest {
+    /// The index of the snapshot.
+    pub index: Index,
+    /// The queue in which the snapshot waits.
+    pub source: SnapshotSource,
+}
+
+/// The origin of a snapshot's chunks. The snapshots of each origin take turns among themselves.
+///
+/// Fairness: a download can last arbitrarily long, and must not keep the other groups from
+/// compacting their logs. If both do not fit, the encoding is abandoned, because it is cheaper.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotSource {
+    /// The node has the state or all chunks.
+    Local,
+    /// The chunks are arriving from other members.
+    Download,
+}
+
+impl TurnRequest {
+    pub(crate) const fn local(index: Index) -> Self {
+        let source = SnapshotSource::Local;
+        Self { index, source }
+    }
+}
+
 /// A group's share of its node's disk and memory. The default is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeLimits {
@@ -98,7 +126,7 @@ pub struct NodeLimits {
     /// takes half of them.
     pub cache_bytes: u64,
     /// The [snapshot](crate::Status::saving) of this group that is the next one on the node. If
-    /// space is low, all other snapshots wait.
+    /// space is low, all other snapshots with its [source](SnapshotSource) wait.
     pub turn: Option<Index>,
 }
 

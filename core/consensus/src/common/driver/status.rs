@@ -108,9 +108,9 @@ pub struct Status<'a> {
     pub download_percent: Option<usize>,
     /// The size in bytes of a snapshot that the member needs, but has no disk space for.
     pub oversized_download: Option<u64>,
-    /// The index of the snapshot that the member is saving or downloading, or for which it requires
-    /// a [turn](crate::NodeLimits::turn).
-    pub saving: Option<Index>,
+    /// The snapshot that the member is saving or downloading, or for which it requires a
+    /// [turn](crate::NodeLimits::turn).
+    pub saving: Option<crate::TurnRequest>,
     /// The number of events that the member must copy for the snapshot that it has downloaded.
     pub events_to_copy: u64,
     /// The retained events that the member lacks, although it is

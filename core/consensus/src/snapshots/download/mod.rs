@@ -33,7 +33,7 @@ use super::serve::REPLY_BYTES;
 use crate::context::Context;
 use crate::{
     Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
-    Snapshot, StorageError, Term,
+    Snapshot, SnapshotSource, StorageError, Term, TurnRequest,
 };
 
 /// The initial parameters of a catch-up.
@@ -142,7 +142,8 @@ impl CatchUp {
 
     /// Updates the leader's commit index and first retained index.
     pub(crate) fn update_leader(&mut self, now: Instant, commit: Index, first_retained: Index) {
-        self.target = self.target.max(commit);
+        // Liveness: a target that followed the commit index would never be reached in a busy group.
+        self.target = self.target.max(first_retained.previous().min(commit));
         self.sources
             .record_bounds(self.sources.leader(), first_retained, commit);
         self.pump(now);
@@ -176,7 +177,7 @@ impl CatchUp {
         self.pump(now);
     }
 
-    /// Returns whether all entries that are known to be committed have been yielded.
+    /// Returns whether the gap has been filled, up to the first entry that the leader can send.
     pub(crate) fn is_complete(&self) -> bool {
         self.ranges.have() >= self.target && self.outputs.is_empty()
     }
@@ -332,8 +333,10 @@ impl CatchUp {
     }
 
     /// See [`Status::saving`](crate::Status::saving).
-    pub(crate) fn saving(&self) -> Option<Index> {
-        self.transfer.saving()
+    pub(crate) fn saving(&self) -> Option<TurnRequest> {
+        let index = self.transfer.saving()?;
+        let source = SnapshotSource::Download;
+        Some(TurnRequest { index, source })
     }
 
     /// Returns the size in bytes of the latest snapshot, if it has not fitted.

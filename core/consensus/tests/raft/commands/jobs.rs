@@ -69,7 +69,8 @@ impl Interpreter {
     /// `corrupt NODE COUNT` makes a node that is down lose its vote and its last entries.
     /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
     /// level of a node's disk. With `tight`, snapshots need a turn, which `turn` grants, and with
-    /// `none`, no snapshot fits. With `filled`, one fits only instead of the node's copy.
+    /// `none`, no snapshot fits. With `filled`, one fits only instead of the node's copy. With
+    /// `small`, a leader has room for one unsettled entry.
     /// `damaged NODES` shows what the nodes know about their damage.
     pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
         if command == "damaged" {
@@ -111,10 +112,16 @@ impl Interpreter {
                 let machine = self.cluster.machine(node).ok_or("the node is down")?;
                 let mut limits = NodeLimits::default();
                 limits.disk.is_awaited = true;
-                limits.turn = machine.status().saving.filter(|_| *what == "turn");
+                let saving = machine.status().saving.map(|it| it.index);
+                limits.turn = saving.filter(|_| *what == "turn");
                 if *what == "none" {
                     limits.disk.free = 0;
                 }
+                Input::Limits(limits)
+            }
+            ("space", "small") => {
+                let mut limits = NodeLimits::default();
+                limits.disk.reserve = 1;
                 Input::Limits(limits)
             }
             ("space", "filled") => {

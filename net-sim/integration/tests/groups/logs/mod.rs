@@ -34,6 +34,8 @@ mod retention;
 #[cfg(feature = "long")]
 mod reused_offsets;
 #[cfg(feature = "long")]
+mod slow_paths;
+#[cfg(feature = "long")]
 mod storage;
 #[cfg(feature = "long")]
 mod worker_loop;
