@@ -1,7 +1,7 @@
 //! The outcomes that the Raft scenarios permit although an application would notice them.
 //!
 //! The assumptions are those of the fault model in `docs/src/testing.md`, and the limits and the
-//! open defects are listed in `docs/src/limits.md`.
+//! limits are listed in `docs/src/limits.md`.
 
 use crate::Excuse;
 
@@ -39,5 +39,5 @@ excuses! {
     CREATION_DISTURBED: "a group was not created, or was created again after the faults",
         "assumption 5, the limits of group creation", None, 10_000;
     UNKNOWN_VOTERS: "a recovery overlooked a member",
-        "open defect, a partitioned member can recover from an older state", None, 20_000;
+        "limit 6, a partitioned member can recover from an older state", None, 20_000;
 }

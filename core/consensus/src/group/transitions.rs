@@ -271,6 +271,10 @@ impl GroupMachine {
             StopReason::Deleted => Ending::Deleted,
             _ => Ending::Halted,
         };
+        let can_write = ending == Ending::Halted && !matches!(reason, StopReason::Storage(_));
+        if let Some(member) = self.stage.active_mut().filter(|_| can_write) {
+            member.on_halted(&mut self.node.ctx);
+        }
         self.stage
             .change(|last| Stage::Stopped(ending, Box::new(last)));
         self.node.ctx.outputs.push_back(Output::Stopped(reason));

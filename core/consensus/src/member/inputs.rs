@@ -154,6 +154,10 @@ impl GroupMember {
         }
     }
 
+    pub(crate) fn on_halted(&mut self, ctx: &mut Context) {
+        self.snapshots.stop(ctx);
+    }
+
     pub(crate) fn on_verified(&mut self, now: Instant) {
         self.repairs.verified(now, &mut self.raft);
     }

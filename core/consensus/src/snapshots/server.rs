@@ -267,6 +267,16 @@ impl SnapshotServer {
         }
     }
 
+    /// Removes an incomplete snapshot from the store, because the member stops.
+    ///
+    /// Liveness: its chunks count as free space, which the group with the next turn would use.
+    pub(crate) fn stop(&mut self, ctx: &mut Context) {
+        if self.encoder.saving().is_some() {
+            self.encoder.rewind(ctx);
+            ctx.flush();
+        }
+    }
+
     pub(crate) const fn saving(&self) -> Option<Index> {
         self.saving
     }
