@@ -21,6 +21,10 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time within which a member must come online, and a watch must reach a committed version.
 const CATCH_UP: Duration = FAILOVER;
 
+/// The time for which nodes that start together search with mDNS, and then wait for each other,
+/// before they create a group.
+const MDNS_CREATION: Duration = Duration::from_secs(4);
+
 /// The kinds of errors that the worlds must reach, each with its coverage point.
 pub(super) const ERROR_KINDS: [(ErrorKind, &str); 8] = [
     (ErrorKind::AlreadyExists, "error: AlreadyExists"),
@@ -234,7 +238,15 @@ impl Journal {
         let is_early = matches!(call.method, Method::Read | Method::Watch)
             && handle.is_some_and(|it| it.role != HandleRole::Client && it.online > period.from);
         let races = call.method == Method::Transfer && self.changes_members(period);
-        if has_ended || is_early || races || lacks_writer || handle.is_some_and(is_mistyped) {
+        let created_by = MDNS_CREATION + 2 * self.propagation();
+        let is_searching = self.setup.uses_mdns && period.until.time < created_by;
+        if has_ended
+            || is_early
+            || is_searching
+            || races
+            || lacks_writer
+            || handle.is_some_and(is_mistyped)
+        {
             return Ok(None);
         }
         self.excuse_outage(period).map(Some).ok_or(())

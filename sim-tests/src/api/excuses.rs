@@ -1,6 +1,4 @@
 //! The outcomes that the oracles accept although no call of the application explains them.
-//!
-//! The open defects in [`defects`](super::defects) are the only other excuses.
 
 use super::actions::NodeAction;
 use super::journal::{Declaration, FaultRecord, Journal, Period};

@@ -13,13 +13,12 @@
 //! | `operator` | The admin commands and `forget`, and their oracle |
 //! | `journal`, `context` | What the application has done and seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
-//! | `excuses`, `defects` | The failures that the oracles accept |
+//! | `excuses` | The failures that the oracles accept |
 
 mod actions;
 mod audit;
 mod causes;
 mod context;
-mod defects;
 mod engine;
 mod excuses;
 mod faults;
@@ -42,14 +41,10 @@ use smalti_base::Mutant;
 use smalti_sim::faults::FaultSchedule;
 
 use self::actions::{GuestCall, StepAction};
-use self::defects::OPEN_DEFECTS;
 use self::engine::CheckedRun;
 use self::world::{Subject, World};
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
-/// The variable that lists the saved worlds of the open defects whose seeds fail instead of being
-/// excused, so that they can be replayed and shrunk. Commas separate the names.
-const DEFECT_VARIABLE: &str = "SMALTI_DEFECTS";
 /// The variable with the path of a saved world that every seed runs, instead of generating one.
 const WORLD_VARIABLE: &str = "SMALTI_WORLD";
 
@@ -224,9 +219,7 @@ impl Scenario for Worlds {
     }
 
     fn excuses(&self) -> &'static [Excuse] {
-        static EXCUSES: OnceLock<Vec<Excuse>> = OnceLock::new();
-        let defects = OPEN_DEFECTS.iter().map(|defect| defect.excuse);
-        EXCUSES.get_or_init(|| excuses::ALL.into_iter().chain(defects).collect())
+        &excuses::ALL
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
@@ -241,24 +234,11 @@ impl Scenario for Worlds {
         };
         let operations = world.restrict(options.operations.as_ref());
         Mutant::enable_on_thread(options.mutant);
-        let CheckedRun {
-            mut outcome,
-            journal,
-        } = engine::run(&world, options);
-        let reported = std::env::var(DEFECT_VARIABLE).unwrap_or_default();
-        // A defect must not hide another violation of the same run.
-        for violation in &journal.violations {
-            let mut defects = OPEN_DEFECTS.iter();
-            match defects.find(|defect| (defect.explains)(&journal, violation)) {
-                Some(defect) if !reported.split(',').any(|it| it == defect.world) => {
-                    outcome.coverage.reach(defect.excuse.name);
-                }
-                _ => drop(outcome.failure.get_or_insert_with(|| violation.clone())),
-            }
-        }
+        let CheckedRun { outcome, journal } = engine::run(&world, options);
         Outcome {
             generated: world.describe(),
             operations,
+            failure: outcome.failure.or(journal.violations.into_iter().next()),
             // The faults are steps, so shrinking removes them as operations.
             schedule: Some(FaultSchedule::default()),
             ..outcome

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use smalti_base::Mutant;
 use smalti_sim::internal::{run_seed, shrink_failure};
 
-use super::defects::OPEN_DEFECTS;
 use super::engine::{self, CheckedRun};
 use super::world::World;
 use super::{COLLECTIONS, excuses};
@@ -76,41 +75,8 @@ fn run_saved(file: &Path) -> CheckedRun {
 }
 
 #[test]
-fn each_open_defect_fails_in_its_saved_world_and_is_listed_in_the_book() {
-    let limits = read_words("../docs/src/limits.md");
-    let mut saved = files(&path("worlds/open"));
-    for defect in OPEN_DEFECTS {
-        let name = defect.excuse.name;
-        assert!(
-            limits.contains(&format!("- **{name}")),
-            "limits.md lacks '{name}'"
-        );
-        let file = path("worlds/open")
-            .join(defect.world)
-            .with_extension("json");
-        let CheckedRun { outcome, journal } = run_saved(&file);
-        assert_eq!(outcome.failure, None);
-        assert!(
-            journal.has_failed(),
-            "{} passes; if '{name}' is fixed, move the world to worlds/fixed, and delete the \
-             entries in defects.rs and limits.md",
-            defect.world
-        );
-        for violation in &journal.violations {
-            let explaining = OPEN_DEFECTS
-                .iter()
-                .filter(|it| (it.explains)(&journal, violation));
-            let explaining: Vec<&str> = explaining.map(|it| it.world).collect();
-            assert_eq!(explaining, [defect.world], "{violation}");
-        }
-        saved.remove(&file);
-    }
-    assert!(saved.is_empty(), "no open defect names {saved:?}");
-}
-
-#[test]
 fn the_worlds_of_fixed_defects_pass() {
-    for file in files(&path("worlds/fixed")) {
+    for file in files(&path("worlds")) {
         let CheckedRun { outcome, journal } = run_saved(&file);
         let failures = Vec::from_iter(outcome.failure.into_iter().chain(journal.violations));
         assert!(failures.is_empty(), "{}: {failures:?}", file.display());
