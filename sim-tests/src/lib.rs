@@ -45,6 +45,10 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &api::GUEST,
     #[cfg(feature = "all-scenarios")]
+    &api::STREAMS,
+    #[cfg(feature = "all-scenarios")]
+    &api::CALLS,
+    #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,
     #[cfg(feature = "all-scenarios")]
     &cluster::Clocks,

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use smalti::PeerId;
 use smalti::admin::Operation;
 
+use super::{functions, streams};
+
 /// The number of different arguments. It is a multiple of the length of each list of choices.
 pub(super) const ARGUMENTS: u8 = 120;
 
@@ -62,6 +64,23 @@ actions! {
     GuestCall { Operate, BackUp, OpenMany, ReceiveCredentials, }
 }
 
+actions! {
+    /// A call on the producer or on a consumer of a stream.
+    StreamCall {
+        Produce, Send, TrySend, SendMany, Pace, Burst, Flood, Close, DropProducer, Consume, Filter,
+        Replay, Tap, ReadSlowly, View, Stall, DropConsumer,
+    }
+}
+
+actions! {
+    /// A call that serves or calls a function.
+    FunctionCall {
+        Serve, ServeOneSlot, ServeToCompletion, DropHandler, Call, CallMany, CallIdempotent,
+        CallRemote, CallRouted, CallFailing, CallHastily, CallLong, CallLarge, Download, Stream,
+        StreamSlowly, DropCallers, Probe,
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum StepAction {
@@ -70,6 +89,8 @@ pub(super) enum StepAction {
     Map(MapCall),
     Lease(LeaseCall),
     Guest(GuestCall),
+    Stream(StreamCall),
+    Function(FunctionCall),
 }
 
 /// The commands with which a node calls `Admin::operate`.
@@ -105,7 +126,7 @@ impl Argument {
     /// Makes the guest send `Forget` to node 0.
     pub(super) const FORGET_AT_MEMBER: Self = Self(17);
 
-    fn choose<T: Copy, const N: usize>(self, choices: [T; N]) -> T {
+    pub(super) fn choose<T: Copy, const N: usize>(self, choices: [T; N]) -> T {
         choices[usize::from(self.0) % N]
     }
 
@@ -164,10 +185,12 @@ impl StepAction {
             Self::Map(call) => call.coverage_point(),
             Self::Lease(call) => call.coverage_point(),
             Self::Guest(call) => call.coverage_point(),
+            Self::Stream(call) => call.coverage_point(),
+            Self::Function(call) => call.coverage_point(),
         }
     }
 
-    /// Returns whether the action has no result that the journal could record.
+    /// Returns whether the action adds nothing to the journal's list of calls.
     pub(super) const fn is_local(self) -> bool {
         matches!(
             self,
@@ -175,6 +198,8 @@ impl StepAction {
                 | Self::Map(MapCall::LocalRead)
                 | Self::Lease(LeaseCall::DropLease)
                 | Self::Guest(GuestCall::ReceiveCredentials)
+                | Self::Stream(_)
+                | Self::Function(_)
         )
     }
 
@@ -188,6 +213,8 @@ impl StepAction {
             Self::Map(call) => format!("{handle}.{}", describe_map_call(call, argument)),
             Self::Lease(call) => describe_lease_call(call, argument, &handle),
             Self::Guest(call) => describe_guest_call(call, argument),
+            Self::Stream(call) => streams::steps::describe(call, argument),
+            Self::Function(call) => functions::steps::describe(call, argument),
         }
     }
 }

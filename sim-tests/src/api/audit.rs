@@ -47,7 +47,7 @@ impl Script {
     }
 
     /// Runs `errand` on each of `nodes`, and fails the run unless it succeeds on all of them.
-    async fn on_each(
+    pub(super) async fn on_each(
         &self,
         nodes: &[usize],
         goal: &'static str,

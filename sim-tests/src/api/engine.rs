@@ -11,12 +11,12 @@ use smalti_sim::faults::{FaultPlan, LinkFaults};
 use smalti_sim::internal::with_groups_max;
 use smalti_sim::{Control, Simulation};
 
-use super::actions::{Argument, GroupCall, GuestCall, StepAction};
+use super::actions::{Argument, GroupCall, GuestCall, NodeAction, StepAction};
 use super::excuses::OPERATIONS;
 use super::faults::Outage;
 use super::journal::Journal;
 use super::process::{self, AppProcess, Errand, WorldRun};
-use super::world::{World, WorldSetup, WorldStep};
+use super::world::{Subject, World, WorldSetup, WorldStep};
 use crate::{Options, Outcome};
 
 /// The number of groups that a node can join in a world with lowered limits.
@@ -58,10 +58,13 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
     let mut outcome = run_simulation(simulation(world, &run), &options);
     run.guest_cli.take();
     let mut journal = run.journal.take();
+    let mut messaging = journal.check_stream();
+    messaging.extend(journal.check_functions());
     let findings = journal.calls.iter().map(|call| journal.check_call(call));
     let findings = findings
         .chain(journal.check_map())
-        .chain(journal.check_leases());
+        .chain(journal.check_leases())
+        .chain(messaging);
     for finding in Vec::from_iter(findings) {
         match finding {
             Ok(Some(excuse)) => journal.coverage.reach(excuse.name),
@@ -168,6 +171,14 @@ impl Script {
         for node in (0..setup.nodes.len()).filter(|_| setup.has_slow_disks) {
             self.control.disk(&host_name(node)).slow_down(DISK_SLOWDOWN);
         }
+        if let Some(bandwidth) = setup.bandwidth {
+            let slow = links(setup).unwrap_or_default().with_bandwidth(bandwidth);
+            let last = setup.nodes.len() - 1;
+            for node in 0..last {
+                self.control.path(host_name(node), host_name(last), slow);
+                self.control.path(host_name(last), host_name(node), slow);
+            }
+        }
         let has_started = || self.run.inboxes.borrow().len() == setup.nodes.len();
         if !self.wait(Duration::from_secs(10), has_started).await {
             return self.journal().time_out("a node does not start".to_owned());
@@ -183,7 +194,11 @@ impl Script {
         for step in &world.steps {
             running.extend(self.play_step(*step).await);
         }
-        self.finish(world.seed, &running).await;
+        match setup.subject {
+            Subject::Stream => self.finish_stream(&running).await,
+            Subject::Functions => self.finish_functions(&running).await,
+            _ => self.finish(world.seed, &running).await,
+        }
     }
 
     async fn play_step(&self, step: WorldStep) -> Option<Completion> {
@@ -207,7 +222,9 @@ impl Script {
         // A call can wait without a limit, and a fault must overlap with the next steps.
         let patience = Duration::from_secs(match step.action {
             StepAction::Group(GroupCall::Recreate) => 30,
-            StepAction::Node(_) => 1,
+            // The next step is often the work of the new process.
+            StepAction::Node(NodeAction::Shutdown) if !self.run.setup.subject.is_group() => 3,
+            StepAction::Node(_) | StepAction::Stream(_) | StepAction::Function(_) => 1,
             _ => 3,
         });
         let is_done = || match &completion {

@@ -6,6 +6,10 @@ use crate::Excuse;
 
 /// The coverage point that counts the calls and the leases of a run.
 pub(super) const OPERATIONS: &str = "operations";
+/// The coverage point that counts the pairs of a producer and a consumer.
+pub(super) const SUBSCRIPTIONS: &str = "pairs of a producer and a consumer";
+/// The coverage point that counts the calls of functions.
+pub(super) const FUNCTION_CALLS: &str = "calls of functions";
 
 pub(super) const FAILOVER: Excuse = Excuse {
     name: "an operation failed or waited during a fault or the failover after it",
@@ -28,7 +32,35 @@ pub(super) const WRONG_TYPE: Excuse = Excuse {
     limit_ppm: 5_000,
 };
 
-pub(super) const ALL: [Excuse; 3] = [FAILOVER, LOST_MAJORITY, WRONG_TYPE];
+pub(super) const STREAM_FAULT: Excuse = Excuse {
+    name: "a subscription reported a loss during a fault of either node or the failover after it",
+    basis: "the idle timeout of 10 s",
+    out_of: Some(SUBSCRIPTIONS),
+    limit_ppm: 100_000,
+};
+
+pub(super) const UNDISCOVERED_CONSUMER: Excuse = Excuse {
+    name: "a consumer missed first messages after a fault or on a saturated link",
+    basis: "the idle timeout of 10 s, and the announce interval of up to 22.5 s",
+    out_of: Some(SUBSCRIPTIONS),
+    limit_ppm: 50_000,
+};
+
+pub(super) const CALL_FAULT: Excuse = Excuse {
+    name: "a call lost its connection or found no handler during or after a fault",
+    basis: "the idle timeout of 10 s, and the announce interval of up to 22.5 s",
+    out_of: Some(FUNCTION_CALLS),
+    limit_ppm: 50_000,
+};
+
+pub(super) const ALL: [Excuse; 6] = [
+    FAILOVER,
+    LOST_MAJORITY,
+    WRONG_TYPE,
+    STREAM_FAULT,
+    UNDISCOVERED_CONSUMER,
+    CALL_FAULT,
+];
 
 /// The result of an oracle for one observation.
 pub(super) type Finding = Result<Option<Excuse>, String>;

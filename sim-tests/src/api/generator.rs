@@ -6,31 +6,31 @@
 use rand_chacha::ChaCha8Rng;
 use smalti_sim::rng::{Streams, below};
 
-use super::WorldKind;
 use super::actions::{
     ARGUMENTS, Argument, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction,
 };
 use super::world::{
     Credential, NodeSettings, PermanentFault, Protection, Subject, World, WorldSetup, WorldStep,
 };
+use super::{WorldKind, traffic};
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
 const STEPS_MAX: usize = 50;
-const FAULTS: [NodeAction; 3] = [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
+pub(super) const FAULTS: [NodeAction; 3] = [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
 
-struct Dice(ChaCha8Rng);
+pub(super) struct Dice(ChaCha8Rng);
 
 impl Dice {
-    fn below(&mut self, bound: usize) -> usize {
+    pub(super) fn below(&mut self, bound: usize) -> usize {
         below(&mut self.0, bound as u64) as usize
     }
 
-    fn percent(&mut self, percent: u64) -> bool {
+    pub(super) fn percent(&mut self, percent: u64) -> bool {
         below(&mut self.0, 100) < percent
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 }
@@ -38,17 +38,24 @@ impl Dice {
 /// Returns the world of `seed`, which also selects the number of nodes unless `nodes` is set.
 pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> World {
     let dice = &mut Dice(Streams::new(seed).stream("world"));
-    let setup = setup(kind, nodes, dice);
-    let steps = steps(&setup, dice);
-    World { seed, setup, steps }
-}
-
-fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
     let subject = dice.pick(match kind {
         WorldKind::Collections => &[Subject::Map],
         WorldKind::Leases => &[Subject::Leases, Subject::Leases, Subject::Locks],
         WorldKind::Guest => &[Subject::Map, Subject::Map, Subject::Map, Subject::Leases],
+        WorldKind::Streams => &[Subject::Stream],
+        WorldKind::Calls => &[Subject::Functions],
     });
+    if !subject.is_group() {
+        let setup = traffic::setup(subject, nodes, dice);
+        let steps = traffic::steps(&setup, dice);
+        return World { seed, setup, steps };
+    }
+    let setup = setup(kind, subject, nodes, dice);
+    let steps = steps(&setup, dice);
+    World { seed, setup, steps }
+}
+
+fn setup(kind: WorldKind, subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
     let lacking = [
         Credential::Ticket,
         Credential::Ticket,
@@ -112,6 +119,7 @@ fn setup(kind: WorldKind, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
         uses_turmoil: dice.percent(10),
         has_slow_disks: is_durable && dice.percent(20),
         lasting_fault,
+        ..WorldSetup::default()
     }
 }
 

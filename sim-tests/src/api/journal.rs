@@ -8,13 +8,15 @@ use std::time::Duration;
 
 use smalti::collections::Version;
 use smalti::groups::Generation;
-use smalti::{ErrorKind, GroupId, PeerId};
+use smalti::{Error, ErrorKind, GroupId, PeerId};
 use smalti_sim::Coverage;
 
 use super::actions::{AdminCommand, NodeAction};
+use super::functions::records::FunctionRecords;
 use super::leases::model::LeaseRecords;
 use super::map::model::MapRecords;
 use super::operator::CommandRecord;
+use super::streams::records::StreamRecords;
 use super::world::WorldSetup;
 
 /// The position of an event in a run.
@@ -46,6 +48,12 @@ impl Stamp {
             time: self.time.saturating_sub(duration),
             sequence: 0,
         }
+    }
+
+    /// Advances this stamp by one event, and returns it.
+    pub(super) const fn tick(&mut self) -> Self {
+        self.sequence += 1;
+        *self
     }
 
     pub(super) const fn until(self, until: Self) -> Period {
@@ -104,6 +112,7 @@ pub(super) struct ProcessRecord {
     pub(super) peer: PeerId,
     /// Whether the process uses the configuration of the guest.
     pub(super) is_guest: bool,
+    pub(super) started: Stamp,
     /// The time at which the process began to shut down, or crashed.
     pub(super) stopped: Stamp,
     /// The time at which the process began to host the prefix of the map.
@@ -182,6 +191,16 @@ pub(super) struct CallFailure {
     pub(super) may_have_applied: bool,
 }
 
+impl CallFailure {
+    pub(super) fn of(error: &Error) -> Self {
+        Self {
+            kind: error.kind(),
+            message: error.to_string(),
+            may_have_applied: error.may_have_applied(),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct CallRecord {
     pub(super) process: ProcessIndex,
@@ -235,6 +254,8 @@ pub(super) struct Journal {
     pub(super) settled: Option<Stamp>,
     pub(super) map: MapRecords,
     pub(super) leases: LeaseRecords,
+    pub(super) streams: StreamRecords,
+    pub(super) functions: FunctionRecords,
     pub(super) coverage: Coverage,
     /// The violations in the order of their detection. The first one ends the run.
     pub(super) violations: Vec<String>,
@@ -248,14 +269,14 @@ impl Journal {
         }
     }
 
-    pub(super) const fn advance(&mut self, time: Duration) {
+    pub(super) fn advance(&mut self, time: Duration) {
         self.now.time = time;
+        self.functions.executions.advance(self.now);
     }
 
     /// Returns a stamp that is later than all earlier ones.
     pub(super) const fn stamp(&mut self) -> Stamp {
-        self.now.sequence += 1;
-        self.now
+        self.now.tick()
     }
 
     pub(super) fn fail(&mut self, violation: String) {

@@ -1,17 +1,17 @@
 //! `api`: tiny generated applications, which call the public API in random orders.
 //!
-//! A *world* has one to four nodes, one feature, and 10 to 50 steps.
+//! A *world* has one to four nodes, one feature, and up to 50 steps.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `world`, `actions` | A world as plain data, which can be shrunk, printed and saved |
-//! | `generator` | The world that a seed selects |
+//! | `generator`, `traffic` | The world that a seed selects |
 //! | `engine`, `faults` | The script that runs the steps and injects the faults |
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
-//! | `groups`, `map`, `leases`, `guest` | The calls of each feature, and its model |
+//! | `groups`, `map`, `leases`, `guest`, `streams`, `functions` | The calls of each feature, and its model |
 //! | `operator` | The admin commands and `forget`, and their oracle |
-//! | `journal`, `context` | What the application has done and seen, and what that permits |
+//! | `journal`, `context`, `reach` | What the application has done and seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
 //! | `excuses` | The failures that the oracles accept |
 
@@ -22,6 +22,7 @@ mod context;
 mod engine;
 mod excuses;
 mod faults;
+mod functions;
 mod generator;
 mod groups;
 mod guest;
@@ -31,8 +32,11 @@ mod leases;
 mod map;
 mod operator;
 mod process;
+mod reach;
+mod streams;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod world;
 
 use std::sync::OnceLock;
@@ -53,6 +57,8 @@ enum WorldKind {
     Collections,
     Leases,
     Guest,
+    Streams,
+    Calls,
 }
 
 /// A scenario whose seeds take turns among some kinds of worlds.
@@ -67,7 +73,7 @@ pub struct Worlds {
 pub static ALL: Worlds = Worlds::new(
     "api",
     "generated applications get the results that the book promises",
-    &[WorldKind::Collections, WorldKind::Leases, WorldKind::Guest],
+    &[WorldKind::Collections, WorldKind::Leases, WorldKind::Guest, WorldKind::Streams, WorldKind::Calls],
 );
 
 /// The scenario `api-collections`.
@@ -89,6 +95,20 @@ pub static GUEST: Worlds = Worlds::new(
     "api-guest",
     "the worlds of `api` in which one node lacks a key or a ticket",
     &[WorldKind::Guest],
+);
+
+/// The scenario `api-streams`.
+pub static STREAMS: Worlds = Worlds::new(
+    "api-streams",
+    "the worlds of `api` that use a stream",
+    &[WorldKind::Streams],
+);
+
+/// The scenario `api-calls`.
+pub static CALLS: Worlds = Worlds::new(
+    "api-calls",
+    "the worlds of `api` that serve and call functions",
+    &[WorldKind::Calls],
 );
 
 /// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
@@ -144,6 +164,8 @@ impl WorldKind {
         let actions = match self {
             Self::Collections => generator::actions_of(Subject::Map),
             Self::Leases => generator::actions_of(Subject::Leases),
+            Self::Streams => traffic::actions_of(Subject::Stream),
+            Self::Calls => traffic::actions_of(Subject::Functions),
             Self::Guest => GuestCall::ALL
                 .iter()
                 .copied()
@@ -154,22 +176,23 @@ impl WorldKind {
             .into_iter()
             .map(StepAction::coverage_point)
             .collect();
-        if self == Self::Guest {
-            points.extend([
+        match self {
+            Self::Streams => points.extend(streams::losses::COVERAGE),
+            Self::Calls => points.extend(functions::model::COVERAGE),
+            Self::Guest => points.extend([
                 guest::COMMAND_ACCEPTED,
                 guest::COMMAND_DENIED,
                 guest::FORGET_DENIED,
                 guest::BACKUP_DENIED,
-            ]);
-        } else {
-            points.extend([
+            ]),
+            Self::Collections | Self::Leases => points.extend([
                 audit::OPERATOR_NEEDED,
                 audit::MINORITY_FAILED,
                 operator::COPY_FORGOTTEN,
                 operator::GROUP_DELETED,
                 audit::NOTHING_REMAINED,
                 faults::ROLLED_BACK,
-            ]);
+            ]),
         }
         points
     }
@@ -193,7 +216,7 @@ impl Scenario for Worlds {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST]
+        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST, &STREAMS, &CALLS]
             .into_iter()
             .find(|it| it.name == self.name);
         scenario

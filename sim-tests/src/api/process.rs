@@ -14,6 +14,7 @@ use tokio::task::{AbortHandle, spawn_local};
 
 use super::actions::{Argument, StepAction};
 use super::causes::ERROR_KINDS;
+use super::functions::calls::FunctionHandles;
 use super::handles::AppHandle;
 use super::journal::{
     CallFailure, CallIndex, CallRecord, CallResult, HandleIndex, Journal, Method, ProcessIndex,
@@ -22,6 +23,7 @@ use super::journal::{
 use super::leases::calls::HeldLease;
 use super::map::calls::MapValue;
 use super::map::model::MapState;
+use super::streams::calls::StreamHandles;
 use super::world::{WorldSetup, WorldStep};
 
 /// Work that the script runs in a process.
@@ -58,6 +60,8 @@ pub(super) struct AppProcess {
     pub(super) other_maps: RefCell<Vec<MapWriter<u8, MapValue>>>,
     /// The number of tasks that remain when the application uses no group.
     pub(super) idle_tasks: Cell<usize>,
+    pub(super) streams: StreamHandles,
+    pub(super) functions: FunctionHandles,
     steps: RefCell<Vec<AbortHandle>>,
 }
 
@@ -84,10 +88,12 @@ impl AppProcess {
         let mut journal = run.journal.borrow_mut();
         let is_guest = run.setup.is_guest(node) && journal.admitted.is_none();
         let index = ProcessIndex(journal.processes.len());
+        let started = journal.stamp();
         journal.processes.push(ProcessRecord {
             node,
             peer: network.local().id(),
             is_guest,
+            started,
             stopped: Stamp::NEVER,
             hosts_since: Stamp::NEVER,
         });
@@ -103,6 +109,8 @@ impl AppProcess {
             leases: RefCell::default(),
             last_read: RefCell::default(),
             other_maps: RefCell::default(),
+            streams: StreamHandles::default(),
+            functions: FunctionHandles::default(),
             steps: RefCell::default(),
         }
     }
@@ -116,6 +124,13 @@ impl AppProcess {
             .fail(format!("{violation} (on n{})", self.node));
     }
 
+    /// Records a violation, unless the node is shutting down.
+    pub(super) fn fail_unless_stopped(&self, violation: impl std::fmt::Display) {
+        if self.journal().process(self.index).stopped == Stamp::NEVER {
+            self.fail(violation);
+        }
+    }
+
     pub(super) async fn perform(self: Rc<Self>, step: WorldStep) {
         let argument = Argument(step.argument);
         // The journal has each error, and the oracles check its cause after the run.
@@ -125,6 +140,8 @@ impl AppProcess {
                 StepAction::Map(call) => drop(self.call_map(call, argument).await),
                 StepAction::Lease(call) => drop(self.call_leases(call, argument).await),
                 StepAction::Guest(call) => drop(self.call_as_guest(call, argument).await),
+                StepAction::Stream(call) => self.call_stream(call, argument).await,
+                StepAction::Function(call) => self.call_function(call, argument).await,
                 StepAction::Node(action) => unreachable!("the script performs {action:?}"),
             }
         };
@@ -204,11 +221,7 @@ impl RunningCall<'_> {
                 record.version = version(output);
             }
             Err(error) => {
-                record.result = CallResult::Failed(CallFailure {
-                    kind: error.kind(),
-                    message: error.to_string(),
-                    may_have_applied: error.may_have_applied(),
-                });
+                record.result = CallResult::Failed(CallFailure::of(error));
                 let points = ERROR_KINDS.iter().filter(|(kind, _)| *kind == error.kind());
                 points.for_each(|(_, point)| journal.coverage.reach(point));
             }

@@ -16,10 +16,6 @@ use crate::Options;
 /// `TYPE IMPL_HEADER METHOD`.
 const EXEMPT: &[&str] = &[
     // These features have no world yet.
-    "smalti::Consumer ",
-    "smalti::Producer ",
-    "smalti::streams::",
-    "smalti::functions::",
     "smalti::logs::",
     "smalti::discovery::",
     "smalti::Group ",

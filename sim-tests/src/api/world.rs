@@ -6,9 +6,11 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
+use smalti_sim::faults::Latency;
 use smalti_sim::{NodeIndex, OperationId};
 
 use super::actions::StepAction;
+use super::reach::CLOCK_STEP;
 
 /// The settings of a few nodes, and the steps that they perform.
 ///
@@ -36,6 +38,10 @@ pub(super) struct WorldSetup {
     /// The mean one-way latency in milliseconds, or `None` for the simulator's default links.
     pub(super) latency_ms: Option<u64>,
     pub(super) has_jitter: bool,
+    /// The bytes per second that the paths from and to the last node carry, if they are limited.
+    pub(super) bandwidth: Option<u64>,
+    /// The limit on the queues of each producer in bytes, or `None` for the default.
+    pub(super) queue_limit: Option<usize>,
     pub(super) uses_mdns: bool,
     /// Whether the nodes lack a data directory, so that their keys change at a restart.
     pub(super) is_diskless: bool,
@@ -59,6 +65,14 @@ pub(super) enum Subject {
     Leases,
     /// Leases without a value.
     Locks,
+    Stream,
+    Functions,
+}
+
+impl Subject {
+    pub(super) const fn is_group(self) -> bool {
+        !matches!(self, Self::Stream | Self::Functions)
+    }
 }
 
 /// The settings in which one node differs from the others.
@@ -156,6 +170,15 @@ impl WorldSetup {
         let sync = Duration::from_millis(if self.has_slow_disks { 200 } else { 0 });
         sync + if self.has_jitter { 2 * mean } else { mean }
     }
+
+    /// Returns the longest time of one round trip on links that are not saturated.
+    pub(super) fn longest_round_trip(&self) -> Duration {
+        match self.latency_ms {
+            // Each node handles a packet in the step after its arrival.
+            Some(_) => self.round_trip() + 2 * CLOCK_STEP,
+            None => 2 * Latency::default().max,
+        }
+    }
 }
 
 /// The kinds of parts that shrinking can remove. The search first tries to remove a whole kind.
@@ -227,6 +250,8 @@ impl World {
         filter.simplify(WorldPart::Dimension, 6, &mut setup.uses_turmoil);
         filter.simplify(WorldPart::Dimension, 7, &mut setup.lasting_fault);
         filter.simplify(WorldPart::Dimension, 8, &mut setup.has_slow_disks);
+        filter.simplify(WorldPart::Dimension, 10, &mut setup.bandwidth);
+        filter.simplify(WorldPart::Dimension, 11, &mut setup.queue_limit);
         if setup.guest.is_none() {
             filter.simplify(WorldPart::Dimension, 9, &mut setup.protection);
         }

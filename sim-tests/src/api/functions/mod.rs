@@ -1,0 +1,6 @@
+//! The world of calls.
+
+pub(super) mod calls;
+pub(super) mod model;
+pub(super) mod records;
+pub(super) mod steps;

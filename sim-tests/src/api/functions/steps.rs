@@ -1,0 +1,129 @@
+//! The meaning of the steps that serve and call functions.
+
+use std::time::Duration;
+
+use crate::api::actions::{Argument, FunctionCall};
+
+/// The number of replies of the streaming function.
+pub(super) const STREAMED_REPLIES: usize = 3;
+/// The number of concurrent calls of [`FunctionCall::CallMany`].
+pub(super) const CONCURRENT_CALLS: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::api) enum HandlerKind {
+    Plain,
+    OneSlot,
+    ToCompletion,
+}
+
+impl HandlerKind {
+    /// Returns the handler that `call` builds, if it builds one.
+    pub(super) const fn of(call: FunctionCall) -> Option<Self> {
+        Some(match call {
+            FunctionCall::Serve => Self::Plain,
+            FunctionCall::ServeOneSlot => Self::OneSlot,
+            FunctionCall::ServeToCompletion => Self::ToCompletion,
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::api) enum CallerKind {
+    Plain,
+    Idempotent,
+    /// Excludes the local handler.
+    Remote,
+    /// Calls the streaming function.
+    Streaming,
+}
+
+/// The call that a step makes.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::api) struct CallShape {
+    pub(super) caller: CallerKind,
+    pub(super) key: Option<u8>,
+    pub(super) timeout: Duration,
+    /// The time that the function takes before its last reply.
+    pub(super) work: Duration,
+    pub(super) fails: bool,
+    pub(super) request_len: usize,
+    pub(super) reply_len: usize,
+    /// The time for which the caller pauses after the first reply of a stream.
+    pub(super) read_pause: Duration,
+}
+
+impl CallShape {
+    /// Returns the call that `call` makes, if it makes one.
+    pub(super) fn of(call: FunctionCall, argument: Argument) -> Option<Self> {
+        let millis = Duration::from_millis;
+        let mut shape = Self {
+            caller: CallerKind::Plain,
+            key: None,
+            timeout: Duration::from_secs(8),
+            work: millis(argument.choose([0, 0, 0, 20, 100])),
+            fails: false,
+            request_len: 0,
+            reply_len: 0,
+            read_pause: Duration::ZERO,
+        };
+        match call {
+            FunctionCall::Call | FunctionCall::CallMany => {}
+            FunctionCall::CallIdempotent => shape.caller = CallerKind::Idempotent,
+            FunctionCall::CallRemote => shape.caller = CallerKind::Remote,
+            FunctionCall::CallRouted => shape.key = Some(argument.key()),
+            FunctionCall::CallFailing => shape.fails = true,
+            FunctionCall::CallHastily => shape.timeout = millis(10 + 2 * u64::from(argument.0)),
+            // The longest call outlasts the time for draining.
+            FunctionCall::CallLong => {
+                shape.work = millis(argument.choose([1_500, 1_500, 1_500, 13_000]));
+                shape.timeout = Duration::from_secs(30);
+            }
+            FunctionCall::CallLarge if argument.key() == 0 => shape.request_len = 40_000,
+            FunctionCall::CallLarge => shape.reply_len = 40_000,
+            FunctionCall::Download => {
+                shape.reply_len = 750_000;
+                shape.timeout = Duration::from_secs(120);
+            }
+            FunctionCall::Stream => {
+                shape.caller = CallerKind::Streaming;
+                shape.reply_len = argument.choose([0, 0, 20_000]);
+                shape.read_pause = millis(argument.choose([0, 100]));
+            }
+            // Either the function or the caller pauses for longer than other calls wait.
+            FunctionCall::StreamSlowly => {
+                shape.caller = CallerKind::Streaming;
+                shape.timeout = Duration::from_secs(30);
+                if argument.key() == 0 {
+                    shape.work = Duration::from_secs(12);
+                } else {
+                    shape.reply_len = 40_000;
+                    shape.read_pause = Duration::from_secs(12);
+                }
+            }
+            _ => return None,
+        }
+        Some(shape)
+    }
+
+    pub(super) fn replies(&self) -> usize {
+        if self.caller == CallerKind::Streaming {
+            STREAMED_REPLIES
+        } else {
+            1
+        }
+    }
+}
+
+pub(in crate::api) fn describe(call: FunctionCall, argument: Argument) -> String {
+    if let Some(kind) = HandlerKind::of(call) {
+        return format!("replace the handlers with new ones of the kind {kind:?}");
+    }
+    match (call, CallShape::of(call, argument)) {
+        (FunctionCall::CallMany, Some(shape)) => format!("{CONCURRENT_CALLS} calls of {shape:?}"),
+        (_, Some(shape)) => format!("call {shape:?}"),
+        (FunctionCall::DropHandler, _) => "drop(handlers)".to_owned(),
+        (FunctionCall::DropCallers, _) => "drop(callers)".to_owned(),
+        _ => "caller.is_available()".to_owned(),
+    }
+}

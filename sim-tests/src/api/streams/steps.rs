@@ -1,0 +1,155 @@
+//! The meaning of the steps on a stream.
+
+use std::time::Duration;
+
+use crate::api::actions::{Argument, StreamCall};
+
+/// The way in which a producer treats a consumer that falls behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::api) enum LagPolicy {
+    Disconnect,
+    /// `disconnect_lagging(false)`.
+    Wait,
+    History,
+    /// A history and a fold, which views can subscribe to.
+    Fold,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::api) struct ProducerSettings {
+    pub(super) policy: LagPolicy,
+    /// Whether the producer is online only while a consumer is subscribed.
+    pub(super) needs_consumer: bool,
+}
+
+impl ProducerSettings {
+    pub(super) fn of(argument: Argument) -> Self {
+        use LagPolicy::{Disconnect, Fold, History, Wait};
+        let policies = [Disconnect, Disconnect, Disconnect, Wait, History, Fold];
+        let policy = policies[usize::from(argument.0 / 20) % policies.len()];
+        Self {
+            policy,
+            needs_consumer: matches!(policy, Disconnect | Wait) && argument.0 % 5 != 4,
+        }
+    }
+
+    pub(super) const fn has_history(self) -> bool {
+        matches!(self.policy, LagPolicy::History | LagPolicy::Fold)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::api) enum ConsumerKind {
+    Plain,
+    /// Receives one topic. No message has topic 2.
+    Filtered(u8),
+    /// Starts at the oldest retained message.
+    Replaying,
+    BestEffort,
+    /// Has a buffer of two messages, and pauses after each message.
+    Slow,
+    View,
+}
+
+impl ConsumerKind {
+    /// Returns the consumer that `call` builds, if it builds one.
+    pub(super) const fn of(call: StreamCall, argument: Argument) -> Option<Self> {
+        Some(match call {
+            StreamCall::Consume => Self::Plain,
+            StreamCall::Filter => Self::Filtered(argument.variant()),
+            StreamCall::Replay => Self::Replaying,
+            StreamCall::Tap => Self::BestEffort,
+            StreamCall::ReadSlowly => Self::Slow,
+            StreamCall::View => Self::View,
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::api) enum SendMethod {
+    Send,
+    TrySend,
+    SendMany,
+}
+
+/// The messages that one step sends.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MessageSeries {
+    pub(super) method: SendMethod,
+    pub(super) count: usize,
+    /// The number of bytes with which each message is padded.
+    pub(super) padding: usize,
+    pub(super) interval: Duration,
+    /// The topic of all messages, or `None` if the topics alternate.
+    pub(super) topic: Option<u8>,
+}
+
+impl MessageSeries {
+    /// Returns the messages that `call` sends, if it sends any.
+    pub(super) fn of(call: StreamCall, argument: Argument) -> Option<Self> {
+        let single = Self {
+            method: SendMethod::Send,
+            count: 1,
+            padding: 0,
+            interval: Duration::ZERO,
+            topic: Some(argument.variant()).filter(|topic| *topic < 2),
+        };
+        Some(match call {
+            StreamCall::Send => single,
+            StreamCall::TrySend => Self {
+                method: SendMethod::TrySend,
+                ..single
+            },
+            StreamCall::SendMany => Self {
+                method: SendMethod::SendMany,
+                count: 30,
+                ..single
+            },
+            StreamCall::Pace => Self {
+                count: 8,
+                interval: Duration::from_millis(60),
+                ..single
+            },
+            StreamCall::Burst => Self {
+                count: 20,
+                padding: 4_000,
+                ..single
+            },
+            // This exceeds the buffers between a producer and a consumer on another node.
+            StreamCall::Flood => Self {
+                count: 120,
+                padding: 30_000,
+                interval: Duration::from_millis(30 * u64::from(argument.key())),
+                ..single
+            },
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the time for which a consumer stops reading.
+pub(super) fn stall(argument: Argument) -> Duration {
+    match argument.0 % 15 {
+        0 => Duration::from_secs(40),
+        _ => argument.pause(),
+    }
+}
+
+pub(in crate::api) fn describe(call: StreamCall, argument: Argument) -> String {
+    let settings = ProducerSettings::of(argument);
+    if let Some(kind) = ConsumerKind::of(call, argument) {
+        return format!("build a consumer of the kind {kind:?}");
+    }
+    if let Some(series) = MessageSeries::of(call, argument) {
+        return format!("send {series:?}, from a new producer with {settings:?} if there is none");
+    }
+    let consumer = format!("consumers[{}]", argument.handle());
+    match call {
+        StreamCall::Close => "producer.close(), after the pending sends".to_owned(),
+        StreamCall::DropProducer => "drop(producer), after the pending sends".to_owned(),
+        StreamCall::Stall => format!("do not read {consumer} for {:?}", stall(argument)),
+        StreamCall::DropConsumer => format!("drop({consumer})"),
+        _ => format!("build a producer with {settings:?}"),
+    }
+}

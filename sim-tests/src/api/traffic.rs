@@ -1,0 +1,276 @@
+//! Generates the worlds of streams and calls.
+//!
+//! Several defects need three or four particular steps in a row, and a long wait. Random steps
+//! rarely form such a sequence, so a seed can also select one *episode* with random details.
+
+use std::time::Duration;
+
+use super::actions::{ARGUMENTS, Argument, FunctionCall, NodeAction, StepAction, StreamCall};
+use super::generator::{Dice, FAULTS};
+use super::world::{NodeSettings, Subject, WorldSetup, WorldStep};
+
+const PAUSE: StepAction = StepAction::Node(NodeAction::Pause);
+
+pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
+    let count = dice.pick(&[1, 2, 2, 2, 2, 3, 3, 3, 3, 4]);
+    let latency_ms = dice.pick(&[None, Some(2), Some(10), Some(40), Some(90), Some(200)]);
+    let is_stream = subject == Subject::Stream;
+    let limit = dice.pick(&[128 << 10, 128 << 10, 512 << 10, 1 << 20]);
+    WorldSetup {
+        subject,
+        nodes: vec![NodeSettings::Defaults; nodes.unwrap_or(count)],
+        latency_ms,
+        // More jitter than this makes the nodes suspect each other.
+        has_jitter: latency_ms.is_some_and(|it| it < 100) && dice.percent(30),
+        bandwidth: dice.percent(15).then_some(if is_stream { 400_000 } else { 50_000 }),
+        queue_limit: (is_stream && dice.percent(85) && false).then_some(limit),
+        uses_mdns: dice.percent(15),
+        is_diskless: dice.percent(70),
+        has_lowered_limits: dice.percent(30),
+        uses_turmoil: dice.percent(10),
+        ..WorldSetup::default()
+    }
+}
+
+/// Returns all actions that a world with `subject` can have.
+pub(super) fn actions_of(subject: Subject) -> Vec<StepAction> {
+    let node = NodeAction::ALL.iter().copied();
+    let node = node.filter(|action| *action != NodeAction::RollBack);
+    let mut all = Vec::from_iter(node.map(StepAction::Node));
+    match subject {
+        Subject::Stream => all.extend(StreamCall::ALL.iter().copied().map(StepAction::Stream)),
+        _ => all.extend(FunctionCall::ALL.iter().copied().map(StepAction::Function)),
+    }
+    all
+}
+
+/// Returns the share of the seeds that enable `action`, in percent. Long waits and bulk transfers
+/// are expensive to simulate, so they occur mostly in episodes.
+const fn share_of(action: StepAction) -> u64 {
+    match action {
+        StepAction::Stream(StreamCall::Flood) | StepAction::Function(FunctionCall::Download) => 0,
+        StepAction::Node(NodeAction::Pause | NodeAction::Repair)
+        | StepAction::Stream(StreamCall::Stall | StreamCall::Burst)
+        | StepAction::Function(FunctionCall::StreamSlowly | FunctionCall::CallLong) => 12,
+        _ => 35,
+    }
+}
+
+struct StepWriter<'a> {
+    setup: &'a WorldSetup,
+    dice: &'a mut Dice,
+    steps: Vec<WorldStep>,
+}
+
+pub(super) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
+    let is_stream = setup.subject == Subject::Stream;
+    let mut enabled = if is_stream {
+        let usual = [StreamCall::Send, StreamCall::Send, StreamCall::Close];
+        usual.map(StepAction::Stream).to_vec()
+    } else {
+        vec![StepAction::Function(FunctionCall::Call); 2]
+    };
+    // Half of the seeds have no fault that could excuse anything.
+    let has_faults = dice.percent(50);
+    for action in actions_of(setup.subject) {
+        let is_fault = matches!(action, StepAction::Node(it) if FAULTS.contains(&it));
+        if dice.percent(share_of(action)) && (has_faults || !is_fault) {
+            enabled.push(action);
+        }
+    }
+    let mut writer = StepWriter {
+        setup,
+        dice,
+        steps: Vec::new(),
+    };
+    writer.opening();
+    writer.random_steps(&enabled, 8);
+    match is_stream {
+        true => writer.stream_episode(),
+        false => writer.call_episode(),
+    }
+    writer.random_steps(&enabled, 12);
+    writer.steps
+}
+
+impl StepWriter<'_> {
+    fn node(&mut self) -> usize {
+        self.dice.below(self.setup.nodes.len())
+    }
+
+    /// Selects a node other than `node`, if there is one.
+    fn other_node(&mut self, node: usize) -> usize {
+        let nodes = self.setup.nodes.len();
+        (node + 1 + self.dice.below(nodes.max(2) - 1)) % nodes
+    }
+
+    /// Adds a step whose random argument satisfies `fits`.
+    fn add_if(&mut self, node: usize, action: StepAction, fits: impl Fn(Argument) -> bool) {
+        let arguments = Vec::from_iter((0..ARGUMENTS).filter(|it| fits(Argument(*it))));
+        self.steps.push(WorldStep {
+            argument: self.dice.pick(&arguments),
+            ..WorldStep::new(node, action)
+        });
+    }
+
+    fn add(&mut self, node: usize, action: StepAction) {
+        self.add_if(node, action, |_| true);
+    }
+
+    fn add_stream(&mut self, node: usize, choices: &[StreamCall]) {
+        let call = self.dice.pick(choices);
+        self.add(node, StepAction::Stream(call));
+    }
+
+    fn add_function(&mut self, node: usize, choices: &[FunctionCall]) {
+        let call = self.dice.pick(choices);
+        self.add(node, StepAction::Function(call));
+    }
+
+    /// Sets the time between the last step and the next one.
+    fn then_after(&mut self, choices_ms: &[u64]) {
+        let delay = self.dice.pick(choices_ms);
+        self.steps.last_mut().expect("a step exists").next_after_ms = Some(delay);
+    }
+
+    fn restart(&mut self, node: usize) {
+        let is_brief = |it: Argument| it.outage().is_some_and(|it| it.as_secs() == 0);
+        self.add_if(node, StepAction::Node(NodeAction::Shutdown), is_brief);
+    }
+
+    /// Starts most worlds with consumers or handlers, because the other calls would only wait.
+    fn opening(&mut self) {
+        use FunctionCall::{Serve, ServeOneSlot, ServeToCompletion};
+        for _ in 0..self.dice.pick(&[0, 1, 1, 2, 2, 2, 3, 3]) {
+            let node = self.node();
+            match self.setup.subject {
+                Subject::Stream => self.add_stream(node, &[StreamCall::Consume]),
+                _ => self.add_function(node, &[Serve, Serve, ServeOneSlot, ServeToCompletion]),
+            }
+        }
+        // The book promises more once all nodes know them.
+        if !self.steps.is_empty() && self.dice.percent(50) {
+            self.then_after(&[5_100]);
+        }
+    }
+
+    fn random_steps(&mut self, enabled: &[StepAction], count_max: usize) {
+        let cancelled_percent = self.dice.pick(&[0, 0, 30]);
+        let hurried_percent = self.dice.pick(&[0, 40, 80]);
+        let mut node = self.node();
+        for _ in 0..self.dice.below(count_max + 1) {
+            if self.dice.percent(40) {
+                node = self.node();
+            }
+            let action = self.dice.pick(enabled);
+            self.add(node, action);
+            if self.dice.percent(hurried_percent) {
+                self.then_after(&[0, 0, 0, 10, 30, 100, 400]);
+            }
+            if !matches!(action, StepAction::Node(_)) && self.dice.percent(cancelled_percent) {
+                let delay = self.dice.pick(&[0, 1, 15, 40, 100, 300]);
+                self.steps.last_mut().expect("a step exists").cancel_after_ms = Some(delay);
+            }
+        }
+    }
+
+    fn stream_episode(&mut self) {
+        use StreamCall::{
+            Burst, Close, Consume, DropProducer, Filter, Flood, Pace, ReadSlowly, Send, Stall, Tap,
+        };
+        let node = self.node();
+        let other = self.other_node(node);
+        match self.dice.below(100) {
+            // A job starts, sends and exits.
+            0..20 => {
+                self.restart(node);
+                self.add_stream(node, &[Send, Send, Pace]);
+                self.add_stream(node, &[Close, Close, DropProducer]);
+                if self.dice.percent(50) {
+                    self.restart(node);
+                }
+            }
+            // A fault begins shortly before the last messages.
+            20..32 => {
+                self.add_stream(other, &[Consume]);
+                self.add_stream(node, &[Pace]);
+                let fault = StepAction::Node(self.dice.pick(&FAULTS));
+                self.add(other, fault);
+                self.then_after(&[0, 100, 1_000]);
+                self.add_stream(node, &[Send, Pace, Burst]);
+                self.add_stream(node, &[Close, Send]);
+            }
+            // One consumer falls behind by more than all buffers hold.
+            32..40 => {
+                if self.dice.percent(75) {
+                    let neighbour = self.dice.pick(&[node, node, other]);
+                    self.add_stream(neighbour, &[Consume, Consume, Filter, Tap]);
+                }
+                self.add_stream(other, &[Consume, Consume, ReadSlowly, Tap]);
+                self.add_stream(node, &[Pace]);
+                if self.dice.percent(70) {
+                    self.add_if(other, StepAction::Stream(Stall), |it| it.handle() == 0);
+                }
+                self.add_stream(node, &[Flood]);
+                self.add_stream(node, &[Close, Pace]);
+            }
+            _ => {}
+        }
+    }
+
+    fn call_episode(&mut self) {
+        use FunctionCall::{
+            Call, CallLarge, CallLong, CallMany, CallRemote, Download, Probe, Serve, ServeOneSlot,
+            Stream, StreamSlowly,
+        };
+        let node = self.node();
+        let handler = self.other_node(node);
+        let calls = [Call, CallRemote, CallMany, CallLarge, Stream];
+        let is_long = |it: Duration| it > Duration::from_secs(9);
+        match self.dice.below(100) {
+            // A call meets the close of an idle connection.
+            0..12 => {
+                self.add_function(handler, &[Serve]);
+                self.add_function(node, &[CallRemote, Stream, Stream]);
+                self.add_if(node, PAUSE, |it| is_long(it.pause()));
+                self.add_function(node, &calls);
+            }
+            // Calls meet the shutdown of their handler.
+            12..30 => {
+                self.add_function(handler, &[Serve, ServeOneSlot]);
+                self.add_function(node, &[CallRemote, CallLong, CallMany]);
+                self.restart(handler);
+                for _ in 0..4 {
+                    self.then_after(&[0, 10, 30, 100, 200]);
+                    self.add_function(node, &calls);
+                }
+            }
+            // A process calls immediately after a freeze.
+            30..36 => {
+                self.add_function(handler, &[Serve]);
+                self.add_function(node, &calls);
+                let freeze = StepAction::Node(NodeAction::Freeze);
+                self.add_if(node, freeze, |it| it.outage().is_some_and(is_long));
+                self.add_function(node, &calls);
+            }
+            // A handler crashes, and stays down.
+            36..40 => {
+                self.add_function(handler, &[Serve]);
+                self.add_function(node, &calls);
+                let crash = StepAction::Node(NodeAction::Crash);
+                self.add_if(handler, crash, |it| it.outage().is_none());
+                self.then_after(&[27_000]);
+                self.add_function(node, &[Probe]);
+            }
+            // The last node occupies a handler, which another node then calls.
+            40..46 => {
+                let slow = self.setup.nodes.len() - 1;
+                self.add_function(0, &[ServeOneSlot]);
+                self.add_function(slow, &[Download, StreamSlowly]);
+                self.then_after(&[1_000, 1_000, 12_000]);
+                self.add_function(node, &[Call, Download, Stream]);
+            }
+            _ => {}
+        }
+    }
+}
