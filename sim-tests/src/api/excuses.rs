@@ -53,6 +53,8 @@ pub(super) const CALL_FAULT: Excuse = Excuse {
     limit_ppm: 50_000,
 };
 
+pub(super) const OF_GROUPS: [Excuse; 3] = [FAILOVER, LOST_MAJORITY, WRONG_TYPE];
+pub(super) const OF_STREAMS: [Excuse; 2] = [STREAM_FAULT, UNDISCOVERED_CONSUMER];
 pub(super) const ALL: [Excuse; 6] = [
     FAILOVER,
     LOST_MAJORITY,

@@ -17,7 +17,8 @@ use super::{WorldKind, traffic};
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
 const STEPS_MAX: usize = 50;
-pub(super) const FAULTS: [NodeAction; 3] = [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
+pub(super) const FAULTS: [NodeAction; 3] =
+    [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
 
 pub(super) struct Dice(ChaCha8Rng);
 

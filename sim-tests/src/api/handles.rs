@@ -347,7 +347,7 @@ impl AppProcess {
                     HandleRole::Client => TypedHandle::LockClient(builder.client().await?),
                     _ => TypedHandle::Locks(request.writer(builder).await?),
                 }
-            },
+            }
             Subject::Stream | Subject::Functions => unreachable!("these worlds open no group"),
         })
     }

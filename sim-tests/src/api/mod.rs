@@ -73,7 +73,13 @@ pub struct Worlds {
 pub static ALL: Worlds = Worlds::new(
     "api",
     "generated applications get the results that the book promises",
-    &[WorldKind::Collections, WorldKind::Leases, WorldKind::Guest, WorldKind::Streams, WorldKind::Calls],
+    &[
+        WorldKind::Collections,
+        WorldKind::Leases,
+        WorldKind::Guest,
+        WorldKind::Streams,
+        WorldKind::Calls,
+    ],
 );
 
 /// The scenario `api-collections`.
@@ -242,7 +248,12 @@ impl Scenario for Worlds {
     }
 
     fn excuses(&self) -> &'static [Excuse] {
-        &excuses::ALL
+        match self.kinds {
+            [WorldKind::Streams] => &excuses::OF_STREAMS,
+            [WorldKind::Calls] => &[excuses::CALL_FAULT],
+            [_] => &excuses::OF_GROUPS,
+            _ => &excuses::ALL,
+        }
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {

@@ -22,7 +22,9 @@ pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> 
         latency_ms,
         // More jitter than this makes the nodes suspect each other.
         has_jitter: latency_ms.is_some_and(|it| it < 100) && dice.percent(30),
-        bandwidth: dice.percent(15).then_some(if is_stream { 400_000 } else { 50_000 }),
+        bandwidth: dice
+            .percent(15)
+            .then_some(if is_stream { 400_000 } else { 50_000 }),
         queue_limit: (is_stream && dice.percent(85) && false).then_some(limit),
         uses_mdns: dice.percent(15),
         is_diskless: dice.percent(70),
@@ -169,7 +171,10 @@ impl StepWriter<'_> {
             }
             if !matches!(action, StepAction::Node(_)) && self.dice.percent(cancelled_percent) {
                 let delay = self.dice.pick(&[0, 1, 15, 40, 100, 300]);
-                self.steps.last_mut().expect("a step exists").cancel_after_ms = Some(delay);
+                self.steps
+                    .last_mut()
+                    .expect("a step exists")
+                    .cancel_after_ms = Some(delay);
             }
         }
     }
@@ -195,10 +200,12 @@ impl StepWriter<'_> {
                 self.add_stream(other, &[Consume]);
                 self.add_stream(node, &[Pace]);
                 let fault = StepAction::Node(self.dice.pick(&FAULTS));
-                self.add(other, fault);
+                let faulty = self.dice.pick(&[other, other, node]);
+                self.add(faulty, fault);
                 self.then_after(&[0, 100, 1_000]);
                 self.add_stream(node, &[Send, Pace, Burst]);
                 self.add_stream(node, &[Close, Send]);
+                self.then_after(&[100, 11_000, 13_000]);
             }
             // One consumer falls behind by more than all buffers hold.
             32..40 => {
@@ -206,7 +213,7 @@ impl StepWriter<'_> {
                     let neighbour = self.dice.pick(&[node, node, other]);
                     self.add_stream(neighbour, &[Consume, Consume, Filter, Tap]);
                 }
-                self.add_stream(other, &[Consume, Consume, ReadSlowly, Tap]);
+                self.add_stream(other, &[Consume, Consume, ReadSlowly, ReadSlowly, Tap]);
                 self.add_stream(node, &[Pace]);
                 if self.dice.percent(70) {
                     self.add_if(other, StepAction::Stream(Stall), |it| it.handle() == 0);
@@ -229,14 +236,14 @@ impl StepWriter<'_> {
         let is_long = |it: Duration| it > Duration::from_secs(9);
         match self.dice.below(100) {
             // A call meets the close of an idle connection.
-            0..12 => {
+            0..15 => {
                 self.add_function(handler, &[Serve]);
-                self.add_function(node, &[CallRemote, Stream, Stream]);
+                self.add_function(node, &[CallRemote, Stream, Stream, Stream]);
                 self.add_if(node, PAUSE, |it| is_long(it.pause()));
                 self.add_function(node, &calls);
             }
             // Calls meet the shutdown of their handler.
-            12..30 => {
+            15..30 => {
                 self.add_function(handler, &[Serve, ServeOneSlot]);
                 self.add_function(node, &[CallRemote, CallLong, CallMany]);
                 self.restart(handler);
@@ -263,7 +270,7 @@ impl StepWriter<'_> {
                 self.add_function(node, &[Probe]);
             }
             // The last node occupies a handler, which another node then calls.
-            40..46 => {
+            roll if roll < 46 || self.setup.bandwidth.is_some() && roll < 65 => {
                 let slow = self.setup.nodes.len() - 1;
                 self.add_function(0, &[ServeOneSlot]);
                 self.add_function(slow, &[Download, StreamSlowly]);

@@ -63,7 +63,11 @@ impl WorldRequest {
         }
     }
 
-    async fn last_reply(self, number: usize, running: RunningFunction) -> Result<WorldReply, usize> {
+    async fn last_reply(
+        self,
+        number: usize,
+        running: RunningFunction,
+    ) -> Result<WorldReply, usize> {
         if !self.work.is_zero() {
             sleep(self.work).await;
         }

@@ -47,7 +47,8 @@ impl Journal {
         for probe in &self.functions.probes {
             let node = self.process(probe.process).node;
             let result = self.check_probe(probe, &mut points);
-            let result = result.map_err(|text| format!("{text}: on n{node} at {:?}", probe.at.time));
+            let result =
+                result.map_err(|text| format!("{text}: on n{node} at {:?}", probe.at.time));
             findings.push(result.map(|()| None));
         }
         let calls = self.functions.calls.len() as u64;
@@ -75,12 +76,16 @@ impl Journal {
         if executions.len() > 1 && shape.caller != CallerKind::Idempotent {
             return Err("a call runs twice".to_owned());
         }
-        let is_local = |it: &&Execution| self.functions.handlers[it.handler].process == call.process;
+        let is_local =
+            |it: &&Execution| self.functions.handlers[it.handler].process == call.process;
         if shape.caller == CallerKind::Remote && executions.iter().any(is_local) {
             return Err("a call runs on an excluded handler".to_owned());
         }
         let node = self.process(call.process).node;
-        let mut faults = self.faults.iter().filter(|it| it.period.overlaps(call.period));
+        let mut faults = self
+            .faults
+            .iter()
+            .filter(|it| it.period.overlaps(call.period));
         let is_frozen = faults.any(|it| it.node == node && it.action == NodeAction::Freeze);
         if !is_frozen && call.period.length() > shape.timeout + shape.read_pause + 5 * CLOCK_STEP {
             return Err("a call outlasts its timeout".to_owned());
@@ -164,7 +169,11 @@ impl Journal {
             _ => FAILOVER,
         };
         let period = fault.period.from.until(fault.period.until);
-        let period = if aftermath.is_zero() { period } else { period.extended(aftermath) };
+        let period = if aftermath.is_zero() {
+            period
+        } else {
+            period.extended(aftermath)
+        };
         (is_own || is_of_handler) && period.overlaps(call.period)
     }
 
@@ -211,7 +220,11 @@ impl Journal {
         })
     }
 
-    fn check_execution(&self, execution: &Execution, all: &[Execution]) -> Result<(), &'static str> {
+    fn check_execution(
+        &self,
+        execution: &Execution,
+        all: &[Execution],
+    ) -> Result<(), &'static str> {
         let handler = &self.functions.handlers[execution.handler];
         let call = &self.functions.calls[execution.call];
         let is_streamed =
@@ -229,7 +242,12 @@ impl Journal {
         let end = execution.period.until;
         if handler.kind == HandlerKind::ToCompletion {
             // The run can end before the function does.
-            let last = self.functions.calls.iter().map(|it| it.period.until.time).max();
+            let last = self
+                .functions
+                .calls
+                .iter()
+                .map(|it| it.period.until.time)
+                .max();
             let is_cut_short = self.process(handler.process).stopped.time <= end.time
                 || last.is_some_and(|last| last <= end.time);
             return match execution.is_complete || is_cut_short {

@@ -217,7 +217,9 @@ impl AppProcess {
         };
         self.streams.producer.take();
         let now = self.journal().stamp();
-        self.journal().streams.producers[producer.index].period.until = now;
+        self.journal().streams.producers[producer.index]
+            .period
+            .until = now;
         if call == StreamCall::DropProducer {
             return;
         }
@@ -363,15 +365,17 @@ impl ConsumerRecorder {
     async fn read_events(self, mut events: Events<ConsumerEvent>) {
         while let Some(event) = events.recv().await {
             tracing::info!(consumer = self.index, ?event, "consumer event");
-            self.record(|record, now| match event.expect("the events are read immediately") {
-                ConsumerEvent::Subscribed { peer } => {
-                    record.subscribed.entry(peer).or_default().push(now);
-                }
-                ConsumerEvent::Lagged { peer, messages } => {
-                    *record.lagged.entry(peer).or_default() += messages;
-                }
-                _ => {}
-            });
+            self.record(
+                |record, now| match event.expect("the events are read immediately") {
+                    ConsumerEvent::Subscribed { peer } => {
+                        record.subscribed.entry(peer).or_default().push(now);
+                    }
+                    ConsumerEvent::Lagged { peer, messages } => {
+                        *record.lagged.entry(peer).or_default() += messages;
+                    }
+                    _ => {}
+                },
+            );
         }
     }
 

@@ -16,6 +16,8 @@ use crate::api::reach::{CLOCK_STEP, DISCOVERY};
 const QUEUE_LIMIT: usize = 64 << 20;
 /// The time without a read after which a consumer counts as stopped.
 const STOPPED_AFTER: Duration = Duration::from_secs(10);
+/// The time by which a stall can begin before its record, while a slow consumer pauses.
+const TIMER_SLACK: Duration = Duration::from_millis(100);
 /// A number of bytes that a healthy link carries within a few round trips.
 pub(super) const LIGHT_TRAFFIC: usize = 32 << 10;
 
@@ -114,7 +116,11 @@ impl Journal {
 impl ObservedPair<'_> {
     pub(super) fn violation(&self, text: &str, ranks: &Range<usize>) -> String {
         let node = |process| self.journal.process(process).node;
-        let queued = self.producer.sent.get(ranks.start).map(|it| it.queued().time);
+        let queued = self
+            .producer
+            .sent
+            .get(ranks.start)
+            .map(|it| it.queued().time);
         format!(
             "{text}: ranks {ranks:?} of {}, sent at {queued:?}, from n{} ({:?} {}) to n{} ({:?} {})",
             self.producer.sent.len(),
@@ -170,7 +176,11 @@ impl ObservedPair<'_> {
         let built = self.producer.period.from;
         // An event does not distinguish between the producers of one node.
         let is_ambiguous = self.journal.streams.producers.iter().any(|it| {
-            let end = self.journal.process(it.process).stopped.min(it.period.until);
+            let end = self
+                .journal
+                .process(it.process)
+                .stopped
+                .min(it.period.until);
             peer_of(it) == peer
                 && it.period.from < built
                 && end.plus(CLOCK_STEP) > self.consumer.period.from
@@ -204,9 +214,8 @@ impl ObservedPair<'_> {
     fn may_know_no_peer(&self, message: &SentMessage) -> bool {
         let process = self.journal.process(self.producer.process);
         let mut consumers = self.journal.streams.consumers.iter();
-        let has_local_consumer = consumers.any(|it| {
-            it.process == self.producer.process && it.period.from < message.period.until
-        });
+        let has_local_consumer = consumers
+            .any(|it| it.process == self.producer.process && it.period.from < message.period.until);
         self.consumer.period.from < process.started
             && (process.node == 0 || self.journal.setup.uses_mdns)
             && (has_local_consumer || !self.producer.settings.needs_consumer)
@@ -330,14 +339,15 @@ impl ObservedPair<'_> {
         })
     }
 
-    /// Returns whether the consumer counted as stopped at some time in `period`.
+    /// Returns whether the producer may have stopped waiting for a stalled consumer in `period`.
     fn has_stopped(&self, period: Period) -> bool {
         // The producer learns of the first read only after a delay.
         let delay = self.journal.setup.longest_round_trip() + CLOCK_STEP;
-        self.consumer.stalls.iter().any(|stall| {
-            let since = stall.from.plus(STOPPED_AFTER - 10 * CLOCK_STEP);
-            since <= stall.until && since.until(stall.until.plus(delay)).overlaps(period)
-        })
+        self.producer.settings.policy != LagPolicy::Wait
+            && self.consumer.stalls.iter().any(|stall| {
+                let since = stall.from.plus(STOPPED_AFTER - TIMER_SLACK);
+                since <= stall.until && since.until(stall.until.plus(delay)).overlaps(period)
+            })
     }
 
     fn queue_limit(&self) -> usize {
@@ -350,19 +360,30 @@ impl ObservedPair<'_> {
         let journal = self.journal;
         let consumers = journal.streams.consumers.iter();
         // The producer notices the end of a consumer only after a delay.
-        let consumers =
-            consumers.filter(|it| journal.lifetime_of(it).extended(FAILOVER).overlaps(lifetime));
+        let consumers = consumers.filter(|it| {
+            journal
+                .lifetime_of(it)
+                .extended(FAILOVER)
+                .overlaps(lifetime)
+        });
         // A message is queued once for its topic, and once for the consumers without a filter.
         let is_filtered = |it: &ConsumerRecord| matches!(it.kind, ConsumerKind::Filtered(_));
         let copies = BTreeSet::from_iter(consumers.clone().map(is_filtered)).len();
         if !self.consumer.is_ordinary() {
             let reaches_limit = copies * volume(&self.producer.sent) >= self.queue_limit();
-            return reaches_limit || self.has_stopped(lifetime);
+            let mut stalls = self.consumer.stalls.iter();
+            return reaches_limit || stalls.any(|it| it.length() + TIMER_SLACK >= STOPPED_AFTER);
         }
-        let mut others = consumers.filter(|it| it.is_ordinary() && !std::ptr::eq(*it, self.consumer));
+        let mut others =
+            consumers.filter(|it| it.is_ordinary() && !std::ptr::eq(*it, self.consumer));
         let has_other = others.clone().next().is_some();
         // The message that does not fit into the queue may still arrive.
-        let behind = self.producer.sent.iter().take(ranks.end + 1).skip(ranks.start);
+        let behind = self
+            .producer
+            .sent
+            .iter()
+            .take(ranks.end + 1)
+            .skip(ranks.start);
         let holds_back = others.any(|other| behind.clone().any(|it| other.matches(it)));
         let is_at_limit = holds_back && copies * volume(behind) >= self.queue_limit();
         let settings = self.producer.settings;
