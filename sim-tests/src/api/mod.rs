@@ -146,6 +146,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::FencingTokenReused
         | Mutant::WaiterOvertakes => Some("api-leases"),
         Mutant::TicketNotRequired | Mutant::UncheckedTicketAccepted => Some("api-guest"),
+        Mutant::KnownConsumersNotAwaited | Mutant::SoleSlowConsumerDropped => Some("api-streams"),
         _ => None,
     }
 }

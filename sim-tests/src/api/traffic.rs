@@ -143,8 +143,9 @@ impl StepWriter<'_> {
     /// Starts most worlds with consumers or handlers, because the other calls would only wait.
     fn opening(&mut self) {
         use FunctionCall::{Serve, ServeOneSlot, ServeToCompletion};
+        let mut node = self.node();
         for _ in 0..self.dice.pick(&[0, 1, 1, 2, 2, 2, 3, 3]) {
-            let node = self.node();
+            node = self.other_node(node);
             match self.setup.subject {
                 Subject::Stream => self.add_stream(node, &[StreamCall::Consume]),
                 _ => self.add_function(node, &[Serve, Serve, ServeOneSlot, ServeToCompletion]),
@@ -273,9 +274,13 @@ impl StepWriter<'_> {
             roll if roll < 46 || self.setup.bandwidth.is_some() && roll < 65 => {
                 let slow = self.setup.nodes.len() - 1;
                 self.add_function(0, &[ServeOneSlot]);
-                self.add_function(slow, &[Download, StreamSlowly]);
-                self.then_after(&[1_000, 1_000, 12_000]);
-                self.add_function(node, &[Call, Download, Stream]);
+                if self.setup.bandwidth.is_some() && self.dice.percent(50) {
+                    self.add_function(slow, &[Download]);
+                    self.then_after(&[1_000, 23_000, 23_000]);
+                } else {
+                    self.add_function(slow, &[StreamSlowly]);
+                }
+                self.add_function(node, &calls);
             }
             _ => {}
         }

@@ -65,8 +65,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EarlyAttemptRestricts
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
-        | Mutant::KnownConsumersNotAwaited
-        | Mutant::SoleSlowConsumerDropped
         | Mutant::BatchAppliedInPart
         | Mutant::StateNotPublished
         | Mutant::ResumedWatchSkipsChange
@@ -184,6 +182,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::FailedReleaseForgotten
         | Mutant::LeaseOutlivesGeneration
         | Mutant::LeaseCommandUnbounded
+        | Mutant::KnownConsumersNotAwaited
+        | Mutant::SoleSlowConsumerDropped
         | Mutant::PendingSubscriptionCancelled
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::AlternativeNotIndexed

@@ -22,7 +22,7 @@ use crate::api::process::AppProcess;
 const SINGLE: &str = "single";
 const STREAMING: &str = "streaming";
 /// The time in which all steps must end, which exceeds the longest timeout.
-const STEPS_END_WITHIN: Duration = Duration::from_secs(150);
+const STEPS_END_WITHIN: Duration = Duration::from_secs(210);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct WorldRequest {

@@ -81,9 +81,10 @@ impl CallShape {
             }
             FunctionCall::CallLarge if argument.key() == 0 => shape.request_len = 40_000,
             FunctionCall::CallLarge => shape.reply_len = 40_000,
+            // This reply exceeds the buffers of a connection.
             FunctionCall::Download => {
-                shape.reply_len = 750_000;
-                shape.timeout = Duration::from_secs(120);
+                shape.reply_len = 3_000_000;
+                shape.timeout = Duration::from_secs(200);
             }
             FunctionCall::Stream => {
                 shape.caller = CallerKind::Streaming;

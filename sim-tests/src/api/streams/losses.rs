@@ -125,7 +125,7 @@ impl ObservedPair<'_> {
             "{text}: ranks {ranks:?} of {}, sent at {queued:?}, from n{} ({:?} {}) to n{} ({:?} {})",
             self.producer.sent.len(),
             node(self.producer.process),
-            self.producer.settings.policy,
+            self.producer.settings,
             self.producer.lifetime(),
             node(self.consumer.process),
             self.consumer.kind,

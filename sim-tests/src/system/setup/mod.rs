@@ -71,7 +71,7 @@ impl SystemSetup {
         );
         let has_shipped_settings = seed.is_multiple_of(2);
         let command_timeout = between(rng, SECOND, 10 * SECOND);
-        let mut features = random_features(seed, rng, storage);
+        let features = random_features(seed, rng, storage);
         let has = |feature| features.contains(&feature);
         let has_small_disks = has(Feature::Space);
         let has_client_load = has(Feature::Clients);
@@ -82,11 +82,6 @@ impl SystemSetup {
         let may_lose_minority = !is_expensive || has_client_load;
         let lasting_fault = (chance(further, 400_000) && may_lose_minority)
             .then(|| pick(further, &MinorityFault::ALL));
-        // Bulk traffic saturates the links, which delays subscriptions like a fault.
-        let is_faultless = !is_expensive && lasting_fault.is_none();
-        if has(Feature::Outage) || (has(Feature::Streams) && is_faultless) {
-            features.push(Feature::FirstMessages);
-        }
         let has_zones = chance(rng, 200_000);
         let lists_servers = chance(rng, 400_000);
         let replicas = replicas.unwrap_or(match has_zones {
@@ -231,8 +226,6 @@ fn random_features(seed: u64, rng: &mut ChaCha8Rng, storage: Storage) -> Vec<Fea
         add(Feature::Clients, &[Feature::Map, Feature::Leases]);
     } else if is_selected("backlog", 150_000) {
         add(Feature::Workers, &[Feature::Log]);
-    } else if is_selected("burst", 150_000) {
-        add(Feature::Bursts, &[Feature::Streams]);
     } else if is_selected("outage", 120_000) {
         add(Feature::Outage, &[Feature::Streams]);
     }

@@ -1,12 +1,10 @@
 //! One workload for each feature.
 
 mod backups;
-pub(super) mod bursts;
 mod calls;
 mod cells;
 mod clients;
 mod dynamic;
-mod first_messages;
 pub(super) mod intrusion;
 mod jobs;
 mod leases;
@@ -51,12 +49,8 @@ pub(super) enum Feature {
     Clients,
     /// Runs for minutes, and is therefore not in [`Self::ALL`].
     Workers,
-    /// Saturates the links for minutes, and is therefore not in [`Self::ALL`].
-    Bursts,
     /// Runs for a minute on faultless links, and is therefore not in [`Self::ALL`].
     Outage,
-    /// Needs faultless links, and is therefore not in [`Self::ALL`].
-    FirstMessages,
 }
 
 impl Feature {
@@ -79,7 +73,7 @@ impl Feature {
     pub(super) const fn is_expensive(self) -> bool {
         matches!(
             self,
-            Self::Space | Self::Clients | Self::Workers | Self::Bursts | Self::Outage
+            Self::Space | Self::Clients | Self::Workers | Self::Outage
         )
     }
 
@@ -105,11 +99,7 @@ impl Feature {
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
             Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
             Self::Cells => simulation.workload(cells::CellWorkload::new(run)),
-            Self::Bursts => simulation.workload(bursts::BurstWorkload::new(run)),
             Self::Outage => simulation.workload(outages::OutageWorkload::new(run)),
-            Self::FirstMessages => {
-                simulation.workload(first_messages::FirstMessageWorkload::new(run))
-            }
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }
