@@ -92,8 +92,7 @@ classify! {
         | Self::Unknown
         | Self::Rejected(CallRefusal::UnknownFunction) => Unavailable,
         Self::Busy
-        | Self::ReplyTooSlow
-        | Self::Rejected(CallRefusal::Busy | CallRefusal::RequestTooSlow) => Busy,
+        | Self::Rejected(CallRefusal::Busy) => Busy,
         Self::Rejected(CallRefusal::Rejected)
         | Self::CallerTicketExpired
         | Self::HandlerTicketExpired => PermissionDenied,

@@ -88,7 +88,7 @@ fn message(script: &mut Script<'_>) -> Message {
         3 => answer(Response::Item),
         4 => answer(Response::Refused(CallRefusal::Busy)),
         5 => Message::Moved { id, token: id },
-        6 => Message::Closed { unread: id },
+        6 => Message::GoAway,
         7 => Message::Fetch(id),
         _ => Message::Share,
     }

@@ -4,7 +4,7 @@ use crate::id::{Incarnation, PeerId};
 use crate::wire::Side;
 
 /// The properties of a connection or link that break a tie.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Candidate {
     /// The incarnation of the peer.
     pub incarnation: Incarnation,

@@ -42,8 +42,10 @@ pub struct Catalog {
     unsigned: OrdMap<PeerId, Arc<PeerEntry>>,
     rtts: OrdMap<PeerId, Duration>,
     max_rtt: Option<Duration>,
-    /// The time between the moment at which an entry's renewal is overdue, and its expiry.
-    overdue_for: Duration,
+    /// The age at which an entry expires.
+    purge_after: Duration,
+    /// The number of overdue entries that have been renewed.
+    revivals: u64,
     /// The number of signed entries that are not tombstones, including this node's own.
     alive: usize,
     /// The encoded size of all signed entries.
@@ -143,9 +145,7 @@ impl Catalog {
         Self {
             local: Some(local),
             max_rtt: config.max_rtt,
-            overdue_for: config
-                .purge_after
-                .saturating_sub(config.announce_interval_max()),
+            purge_after: config.purge_after,
             awaits_sync: config.bootstrap.iter().any(|peer| peer.id != Some(local)),
             ..Self::default()
         }
@@ -275,16 +275,42 @@ impl Catalog {
             && self.rtts.ptr_eq(&other.rtts)
     }
 
-    /// Returns whether the entry of `peer` is older than the longest announce interval.
+    /// Returns whether `peer` is not visible, or has not renewed its entry in time.
     #[doc(hidden)]
     #[must_use]
     pub fn is_overdue(&self, now: Instant, peer: &PeerId) -> bool {
-        let record = self.signed.get(peer).filter(|_| !self.is_local(peer));
-        record.is_some_and(|record| self.is_record_overdue(now, record))
+        self.get(peer).is_none() || self.overdue_at(peer).is_some_and(|at| at <= now)
+    }
+
+    /// Returns the time at which the entry of `peer` exceeds that peer's longest announce interval.
+    /// This node's own entry and unsigned entries are never overdue.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn overdue_at(&self, peer: &PeerId) -> Option<Instant> {
+        let record = self.signed.get(peer).filter(|_| !self.is_local(peer))?;
+        (!record.entry.is_departed()).then(|| self.record_overdue_at(record))
     }
 
     pub(super) fn is_record_overdue(&self, now: Instant, record: &Record) -> bool {
-        record.expires.since(now) < self.overdue_for
+        self.record_overdue_at(record) <= now
+    }
+
+    fn record_overdue_at(&self, record: &Record) -> Instant {
+        // An entry is not overdue at the instant at which its renewal may still be created.
+        let interval = record.entry.announce_interval_max() + Duration::from_nanos(1);
+        record.expires - self.purge_after.saturating_sub(interval)
+    }
+
+    /// Returns whether an overdue entry has been renewed since `earlier`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_revived_since(&self, earlier: &Self) -> bool {
+        self.revivals != earlier.revivals
+    }
+
+    /// Records that `replaced` has been renewed at `now`.
+    pub(super) fn record_renewal(&mut self, now: Instant, replaced: &Record) {
+        self.revivals += u64::from(self.is_record_overdue(now, replaced));
     }
 
     /// Returns whether `peer` is the node that owns this catalog.

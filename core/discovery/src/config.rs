@@ -46,8 +46,8 @@ pub struct Config {
     pub tags: Vec<Tag>,
     /// The mean interval between two announcements of an unchanged entry. The default is 15 s.
     ///
-    /// Use the same value on all nodes. Callers and clients try a peer last if its announcement is
-    /// overdue according to their own interval.
+    /// Nodes may use different values. Peers without a connection to this node consider it failed
+    /// once its announcement is overdue, so a longer interval delays that.
     #[serde(with = "humantime_serde")]
     pub announce_interval: Duration,
     /// The maximum random deviation from the announce interval, as a fraction of the interval.

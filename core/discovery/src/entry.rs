@@ -135,6 +135,10 @@ pub struct PeerEntry {
     pub(super) incarnation: Incarnation,
     pub(super) version: EntryVersion,
     pub(super) updated_at: WallTime,
+    /// The time for which the node had been running, according to its monotonic clock.
+    pub(super) uptime_ms: u64,
+    /// The longest time between two announcements of the node.
+    pub(super) announce_interval_ms: u32,
     pub(super) status: Status,
     pub(super) content: Content,
 }
@@ -183,6 +187,8 @@ impl PeerEntry {
             incarnation: Incarnation::from_bytes([0; 16]),
             version: EntryVersion::default(),
             updated_at: WallTime::default(),
+            uptime_ms: 0,
+            announce_interval_ms: u32::MAX,
             status: Status::Alive,
             content: Content {
                 addresses: peer.addresses,
@@ -352,8 +358,13 @@ impl PeerEntry {
     /// Returns the peer's uptime when it created this entry. It stops growing if the peer exits.
     #[doc(hidden)]
     #[must_use]
-    pub fn announced_uptime(&self) -> Duration {
-        self.uptime(self.updated_at)
+    pub const fn announced_uptime(&self) -> Duration {
+        Duration::from_millis(self.uptime_ms)
+    }
+
+    /// Returns the longest time between two announcements of the peer.
+    pub(super) fn announce_interval_max(&self) -> Duration {
+        Duration::from_millis(self.announce_interval_ms.into())
     }
 
     /// Returns `true` if both entries have the same incarnation, status and content, regardless of

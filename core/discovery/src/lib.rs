@@ -3,7 +3,7 @@
 //! Each node signs an entry with its addresses and the services that it offers. [`Discovery`]
 //! gossips the entry over a self-repairing overlay and stores the entries of other nodes in a
 //! [`Catalog`]. [`tickets`] decides which peers are admitted, [`relays`] selects the node's relays,
-//! and [`paths`] selects direct or relayed paths.
+//! [`paths`] selects direct or relayed paths, and [`connections`] opens and closes connections.
 //!
 //! This is an internal crate. Applications depend on `smalti`.
 
@@ -11,6 +11,7 @@ mod bootstrap_peer;
 mod catalog;
 mod clock;
 mod config;
+pub mod connections;
 mod context;
 mod entry;
 mod io;

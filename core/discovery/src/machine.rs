@@ -130,7 +130,7 @@ impl Discovery {
         config.tags.truncate(super::TAGS_MAX);
         let network = identity.network;
         let wall = identity.wall;
-        let own = LocalEntryState::new(identity, &config);
+        let own = LocalEntryState::new(now, identity, &config);
         let mut machine = Self {
             records: Records::new(now, network, own.id(), wall, &config),
             views: Views::new(now, own.address(), &config),
@@ -222,7 +222,7 @@ impl Discovery {
     }
 
     fn announce(&mut self, now: Instant) {
-        self.own.renew(self.records.wall(now));
+        self.own.renew(now, self.records.wall(now));
         self.change(CatalogChange::Timestamps);
         self.own_renewed(now, Urgency::Routine);
         self.publish_due(now);
@@ -594,7 +594,7 @@ impl Discovery {
         if self.is_leaving() {
             return Err(RequestError::Left);
         }
-        if self.own.change(self.records.wall(now), change)? {
+        if self.own.change(now, self.records.wall(now), change)? {
             self.change(CatalogChange::Content);
             self.own_renewed(now, Urgency::Urgent);
             self.schedule_announcement(now);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use smalti_base::Error;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::{Incarnation, NetworkId, PeerId, SecretKey, is_valid_node_name};
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{ADDRESSES_MAX, PeerAddr};
 
@@ -28,6 +29,7 @@ pub(super) struct LocalEntryState {
     network: NetworkId,
     id: PeerId,
     incarnation: Incarnation,
+    started_at: Instant,
     content: Content,
     entry: VerifiedEntry,
     /// The highest conflicting version received for this node's key.
@@ -53,7 +55,7 @@ pub(super) enum OwnEntryOrder {
 }
 
 impl LocalEntryState {
-    pub(super) fn new(identity: Identity, config: &Config) -> Self {
+    pub(super) fn new(now: Instant, identity: Identity, config: &Config) -> Self {
         let Identity {
             network,
             secret_key: key,
@@ -75,6 +77,10 @@ impl LocalEntryState {
             run: wall.as_micros(),
             sequence: 0,
         };
+        let interval_ms = config
+            .announce_interval_max()
+            .as_nanos()
+            .div_ceil(1_000_000);
         let entry = PeerEntry {
             protocol: PROTOCOL_VERSION,
             network,
@@ -82,6 +88,8 @@ impl LocalEntryState {
             incarnation,
             version,
             updated_at: wall,
+            uptime_ms: 0,
+            announce_interval_ms: u32::try_from(interval_ms).unwrap_or(u32::MAX),
             status: Status::Alive,
             content: content.clone(),
         };
@@ -92,6 +100,7 @@ impl LocalEntryState {
             network,
             id,
             incarnation,
+            started_at: now,
             content,
             entry,
             floor: EntryVersion::default(),
@@ -121,29 +130,34 @@ impl LocalEntryState {
     }
 
     /// Renews the entry with unchanged content and a version above all received versions.
-    pub(super) fn renew(&mut self, wall: WallTime) -> &VerifiedEntry {
-        let renewed = self.sign_next(wall, Status::Alive, self.content.clone());
+    pub(super) fn renew(&mut self, now: Instant, wall: WallTime) -> &VerifiedEntry {
+        let renewed = self.sign_next(now, wall, Status::Alive, self.content.clone());
         self.entry = renewed.expect("the content was within bounds before");
         self.bump_at = Instant::FAR_FUTURE;
         &self.entry
     }
 
     /// Replaces the entry with a tombstone.
-    pub(super) fn depart(&mut self, wall: WallTime) -> &VerifiedEntry {
-        let departed = self.sign_next(wall, Status::Departed, Content::default());
+    pub(super) fn depart(&mut self, now: Instant, wall: WallTime) -> &VerifiedEntry {
+        let departed = self.sign_next(now, wall, Status::Departed, Content::default());
         self.entry = departed.expect("an empty content is within bounds");
         self.bump_at = Instant::FAR_FUTURE;
         &self.entry
     }
 
     /// Applies `change`, and returns whether the entry has changed.
-    pub(super) fn change(&mut self, wall: WallTime, change: LocalChange) -> Result<bool, Error> {
+    pub(super) fn change(
+        &mut self,
+        now: Instant,
+        wall: WallTime,
+        change: LocalChange,
+    ) -> Result<bool, Error> {
         let mut content = self.content.clone();
         apply(&mut content, change);
         if content == self.content {
             return Ok(false);
         }
-        self.entry = self.sign_next(wall, Status::Alive, content.clone())?;
+        self.entry = self.sign_next(now, wall, Status::Alive, content.clone())?;
         self.content = content;
         self.bump_at = Instant::FAR_FUTURE;
         Ok(true)
@@ -151,6 +165,7 @@ impl LocalEntryState {
 
     fn sign_next(
         &self,
+        now: Instant,
         wall: WallTime,
         status: Status,
         content: Content,
@@ -162,6 +177,12 @@ impl LocalEntryState {
         } else {
             self.entry.version.next()
         };
+        // After a step of the wall clock, a server would otherwise rank below short-lived nodes.
+        let uptime = if mutant!(UptimeFromWallClock) {
+            wall.since(WallTime::from_micros(version.run))
+        } else {
+            now.since(self.started_at)
+        };
         let entry = PeerEntry {
             protocol: PROTOCOL_VERSION,
             network: self.network,
@@ -169,6 +190,8 @@ impl LocalEntryState {
             incarnation: self.incarnation,
             version,
             updated_at: wall,
+            uptime_ms: u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX),
+            announce_interval_ms: self.entry.announce_interval_ms,
             status,
             content,
         };

@@ -184,7 +184,10 @@ impl Records {
         }
         Ok(match self.put(expires, entry) {
             None => MergeOutcome::New,
-            Some(replaced) => MergeOutcome::Replaced(replaced.entry),
+            Some(replaced) => {
+                self.catalog.record_renewal(now, &replaced);
+                MergeOutcome::Replaced(replaced.entry)
+            }
         })
     }
 

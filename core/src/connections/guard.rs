@@ -1,142 +1,96 @@
-//! Reference counting that keeps a connection open while it is in use.
+//! The guards that keep a connection open while it is in use.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::Incarnation;
-use smalti_base::tie_break::Candidate;
-use smalti_base::time::Duration;
-use smalti_base::wire::{ChannelBinding, CloseCode};
+use smalti_base::wire::ChannelBinding;
+use smalti_discovery::connections::{ConnectionUse, SlotInput};
 
 use super::LinkError;
-use super::handshake::PeerHello;
 use super::link::{Link, Protocol};
+use super::pool::{AdmittedConnection, Pool};
 use crate::runtime::Connection;
-use crate::task::{Tasks, warn_limited};
-use crate::watch;
+use crate::task::warn_limited;
 
-/// How long an unused connection stays open for reuse.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A guard that keeps a connection open until all its clones are dropped.
+#[derive(Clone)]
+pub(crate) struct ConnectionGuard(Arc<GuardedUse>);
 
-/// How long a replaced connection stays open after its last use. The peer may have opened a stream
-/// on it before learning of the replacement.
-const RETIRED_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A connection whose peer is admitted.
-pub(crate) struct AdmittedConnection {
-    connection: Arc<dyn Connection>,
-    peer_hello: PeerHello,
-    /// The number of guards that keep the connection open.
-    uses: watch::Sender<usize>,
-    /// Whether the connection has been replaced, and closes after its last use.
-    retired: AtomicBool,
-    /// The number of protocol violations on all connections of the node.
-    violations: Arc<AtomicU64>,
-    tasks: Tasks,
+struct GuardedUse {
+    pool: Arc<Pool>,
+    admitted: Arc<AdmittedConnection>,
+    /// The kind of the use when the guard was created.
+    kind: ConnectionUse,
+    has_opened: AtomicBool,
 }
-
-impl AdmittedConnection {
-    pub(super) fn new(
-        connection: Arc<dyn Connection>,
-        peer_hello: PeerHello,
-        violations: Arc<AtomicU64>,
-        tasks: Tasks,
-    ) -> Arc<Self> {
-        let uses = watch::Sender::new(0);
-        Arc::new(Self {
-            connection,
-            peer_hello,
-            uses,
-            retired: AtomicBool::new(false),
-            violations,
-            tasks,
-        })
-    }
-
-    pub(super) fn connection(&self) -> &Arc<dyn Connection> {
-        &self.connection
-    }
-
-    pub(super) fn candidate(&self) -> Candidate {
-        Candidate {
-            incarnation: self.peer_hello.incarnation,
-            side: self.connection.side(),
-        }
-    }
-
-    pub(super) fn guard(self: &Arc<Self>) -> ConnectionGuard {
-        self.uses.send_modify(|uses| *uses += 1);
-        ConnectionGuard(self.clone())
-    }
-
-    pub(super) fn is_used(&self) -> bool {
-        *self.uses.borrow() > 0
-    }
-
-    /// Marks the connection as replaced, so that it closes after its last use.
-    pub(super) fn retire(&self) {
-        self.retired.store(true, Ordering::Relaxed);
-        // Wake `unused`, so that it switches to the shorter timeout.
-        self.uses.send_modify(|_| ());
-    }
-
-    fn is_retired(&self) -> bool {
-        self.retired.load(Ordering::Relaxed)
-    }
-
-    /// Waits until the connection has been unused for [`IDLE_TIMEOUT`], or for [`RETIRED_TIMEOUT`]
-    /// if it has been replaced. Returns the close code.
-    pub(super) async fn unused(&self, tasks: &Tasks) -> CloseCode {
-        let mut uses = self.uses.subscribe();
-        loop {
-            // The sender lives in `self`, so waiting cannot fail.
-            let _ = uses.wait_for(|uses| *uses == 0).await;
-            let (limit, code) = if self.is_retired() {
-                (RETIRED_TIMEOUT, CloseCode::REPLACED)
-            } else {
-                (IDLE_TIMEOUT, CloseCode::IDLE)
-            };
-            if tasks
-                .timeout(limit, "unused connection", uses.changed())
-                .await
-                .is_none()
-            {
-                return code;
-            }
-        }
-    }
-}
-
-/// A guard that keeps a connection open.
-pub(crate) struct ConnectionGuard(Arc<AdmittedConnection>);
 
 impl ConnectionGuard {
+    /// Creates the guard for a use that the pool has already counted.
+    pub(super) fn new(
+        pool: Arc<Pool>,
+        admitted: Arc<AdmittedConnection>,
+        kind: ConnectionUse,
+    ) -> Self {
+        Self(Arc::new(GuardedUse {
+            pool,
+            admitted,
+            kind,
+            has_opened: AtomicBool::new(false),
+        }))
+    }
+
     pub(crate) fn connection(&self) -> &Arc<dyn Connection> {
-        &self.0.connection
+        &self.0.admitted.connection
     }
 
     /// Opens a link on this connection.
     pub(crate) async fn open<P: Protocol>(&self) -> Result<Link<P>, LinkError> {
+        self.check_open()?;
         let stream = self.connection().open().await?;
+        let GuardedUse {
+            kind, has_opened, ..
+        } = &*self.0;
+        if *kind == ConnectionUse::Acquired && !has_opened.swap(true, Ordering::Relaxed) {
+            self.0.report(SlotInput::Opened(self.0.admitted.number));
+        }
         Ok(Link::new(self.clone(), stream))
+    }
+
+    /// Fails if the connection is closed, or if this node has been paused for so long that the peer
+    /// has closed it.
+    pub(crate) fn check_open(&self) -> Result<(), LinkError> {
+        self.0.pool.notice_pause();
+        let reason = self.connection().close_reason();
+        reason.map_or(Ok(()), |reason| Err(reason.into()))
+    }
+
+    /// Waits until no further call may start on this connection. Cancel safe.
+    pub(crate) async fn retired(&self) {
+        self.0.admitted.retired.cancelled().await;
+    }
+
+    /// Reports that the peer has sent `GOAWAY`.
+    pub(crate) fn report_goaway(&self) {
+        self.0.report(SlotInput::GoAway(self.0.admitted.number));
     }
 
     /// Returns the peer's incarnation from its hello.
     pub(crate) fn incarnation(&self) -> Incarnation {
-        self.0.peer_hello.incarnation
+        self.0.admitted.peer_hello.incarnation
     }
 
     /// Returns the properties of the connection to which all proofs on it are bound.
     pub(crate) fn binding(&self) -> ChannelBinding {
-        self.0.peer_hello.binding
+        self.0.admitted.peer_hello.binding
     }
 
     /// Counts and logs a protocol violation by the peer, and closes the connection.
     pub(crate) fn report_violation(&self, error: &LinkError) {
         let connection = self.connection();
-        self.0.violations.fetch_add(1, Ordering::Relaxed);
+        self.0.pool.violations.fetch_add(1, Ordering::Relaxed);
         warn_limited!(
-            self.0.tasks,
+            self.0.pool.tasks,
             peer = %connection.peer().short(),
             protocol = %connection.protocol(),
             %error,
@@ -146,14 +100,19 @@ impl ConnectionGuard {
     }
 }
 
-impl Clone for ConnectionGuard {
-    fn clone(&self) -> Self {
-        self.0.guard()
+impl GuardedUse {
+    fn report(&self, input: SlotInput) {
+        self.pool.handle(self.admitted.key(), input);
     }
 }
 
-impl Drop for ConnectionGuard {
+impl Drop for GuardedUse {
     fn drop(&mut self) {
-        self.0.uses.send_modify(|uses| *uses -= 1);
+        let kind = match *self.has_opened.get_mut() {
+            true => ConnectionUse::Opened,
+            false => self.kind,
+        };
+        self.report(SlotInput::Released(self.admitted.number, kind));
+        self.admitted.rearm.notify_one();
     }
 }

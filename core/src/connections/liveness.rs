@@ -27,6 +27,8 @@ struct LivenessShared {
     period: Duration,
     state: Mutex<LivenessState>,
     suspects: watch::Sender<Suspects>,
+    /// Notified when the first connection to a peer opens, or the last one closes.
+    connected: watch::Sender<()>,
     /// Wakes the idle task when a watch starts.
     started: Notify,
 }
@@ -57,6 +59,7 @@ impl Liveness {
                 connections: BTreeMap::new(),
             }),
             suspects: watch::Sender::new(Suspects::default()),
+            connected: watch::Sender::new(()),
             started: Notify::new(),
         }));
         tasks.spawn("failure detector", liveness.clone().run());
@@ -78,6 +81,14 @@ impl Liveness {
     pub(super) fn is_connected(&self, peer: &PeerId) -> bool {
         let state = self.0.state.lock().ignore_poison();
         state.connections.contains_key(peer)
+    }
+
+    /// Returns a receiver that is notified of later changes of
+    /// [`is_connected`](Self::is_connected).
+    pub(crate) fn subscribe_to_connections(&self) -> watch::Receiver<()> {
+        let mut receiver = self.0.connected.subscribe();
+        receiver.borrow_and_update();
+        receiver
     }
 
     pub(crate) fn suspects(&self) -> Suspects {
@@ -132,7 +143,11 @@ impl Liveness {
     /// Changes the state, and publishes the suspects if they have changed.
     fn update<T>(&self, change: impl FnOnce(&mut LivenessState) -> T) -> T {
         let mut state = self.0.state.lock().ignore_poison();
+        let connected = state.connections.len();
         let output = change(&mut state);
+        if state.connections.len() != connected {
+            self.0.connected.send_replace(());
+        }
         let suspects = state.detector.suspects();
         if **self.0.suspects.borrow() != *suspects {
             self.0.suspects.send_replace(Arc::new(suspects.clone()));

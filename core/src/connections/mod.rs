@@ -12,24 +12,26 @@ pub(crate) mod link;
 mod liveness;
 mod loopback;
 mod names;
+mod pool;
 mod refusals;
 mod relay_fallback;
 mod requests;
+mod serving;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) use address_book::{ADDRESSES_PER_PEER_MAX, AddressBook};
 pub use error::LinkError;
 pub(crate) use error::describe_attempt;
-use guard::AdmittedConnection;
 pub(crate) use guard::ConnectionGuard;
 pub(crate) use handshake::LocalIdentity;
 use handshake::PeerHello;
 pub(crate) use liveness::{Liveness, PeerWatch, Suspects};
 use loopback::Loopback;
+use pool::{Acquired, DialResult, Pool, SlotKey};
 pub use refusals::RefusalReason;
 pub use relay_fallback::PeerPath;
 pub(crate) use relay_fallback::RelayRequest;
@@ -37,21 +39,21 @@ use requests::Limits;
 pub(crate) use requests::Permit;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::tie_break;
-use smalti_base::tie_break::Resolution;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_discovery::Catalog;
+use smalti_discovery::connections::SlotInput;
 use smalti_discovery::paths::is_synthetic;
+use smalti_discovery::relays::RelayUsage;
 use smalti_messaging::functions::FUNCTIONS_ALPN;
 use smalti_messaging::streams::STREAMS_ALPN;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use crate::connections::link::{Access, Link, Protocol};
-use crate::runtime::{BiStream, Budget, Connection, ConnectionError, Endpoint, SourceIp};
+use crate::runtime::{BiStream, Budget, Connection, Endpoint, SourceIp};
 use crate::task::Tasks;
 use crate::watch;
 
@@ -77,25 +79,13 @@ struct ConnectionsShared {
     local: LocalIdentity,
     addresses: AddressBook,
     liveness: Liveness,
-    table: Mutex<ConnectionTable>,
+    pool: Arc<Pool>,
+    relays: Mutex<RelayUsage>,
     protocols: Protocols,
-    violations: Arc<AtomicU64>,
     relay_requests: mpsc::UnboundedSender<RelayRequest>,
     /// Announces each peer that has completed a handshake.
     handshakes: tokio::sync::broadcast::Sender<PeerId>,
 }
-
-#[derive(Default)]
-struct ConnectionTable {
-    relays: smalti_discovery::relays::RelayUsage,
-    /// The connection in use for each peer and protocol.
-    open: BTreeMap<(PeerId, Alpn), Arc<AdmittedConnection>>,
-    /// The dials in progress. All callers that need the same connection share one dial.
-    dialing: BTreeMap<(PeerId, Alpn), Dialing>,
-}
-
-/// A receiver for the result of a dial.
-type Dialing = watch::Receiver<Option<Result<(), LinkError>>>;
 
 /// A stream that a peer has opened.
 pub(crate) struct IncomingStream {
@@ -164,14 +154,14 @@ impl Connections {
         endpoint.require_admission();
         let connections = Self(Arc::new(ConnectionsShared {
             liveness: Liveness::start(&tasks, local.peer, heartbeat_interval),
+            pool: Pool::new(tasks.clone(), local.peer),
             tasks,
             endpoint,
             advertised,
             local,
             addresses: AddressBook::default(),
-            table: Mutex::default(),
+            relays: Mutex::default(),
             protocols,
-            violations: Arc::default(),
             relay_requests,
             handshakes: tokio::sync::broadcast::channel(HANDSHAKES_MAX).0,
         }));
@@ -214,7 +204,7 @@ impl Connections {
 
     /// Returns the number of protocol violations by peers since the node started.
     pub(crate) fn violations(&self) -> u64 {
-        self.0.violations.load(Ordering::Relaxed)
+        self.0.pool.violations.load(Ordering::Relaxed)
     }
 
     /// Returns the number of refused connections and requests since the node's start.
@@ -296,11 +286,8 @@ impl Connections {
 
     /// Returns the lowest smoothed round-trip time of the open connections to `peer`.
     pub(crate) fn rtt(&self, peer: PeerId) -> Option<Duration> {
-        let table = self.table();
-        let of_peer = table.open.iter().filter(|((of, _), _)| *of == peer);
-        of_peer
-            .map(|(_, admitted)| admitted.connection().rtt())
-            .min()
+        let connections = self.0.pool.current(|it| it == peer);
+        connections.iter().map(|it| it.rtt()).min()
     }
 
     /// Returns a guard for the connection to `peer` for `protocol`, and dials the peer if there is
@@ -310,25 +297,25 @@ impl Connections {
         peer: PeerId,
         protocol: Alpn,
     ) -> Result<ConnectionGuard, LinkError> {
-        let key = (peer, protocol);
-        if peer == self.0.local.peer {
-            return self.loopback(protocol);
+        let key = SlotKey { peer, protocol };
+        if peer == self.0.local.peer
+            && ![STREAMS_ALPN, FUNCTIONS_ALPN, CLIENTS_ALPN].contains(&protocol)
+        {
+            return Err(LinkError::LocalPeer);
         }
         for _ in 0..ATTEMPTS_MAX {
-            let mut dialing = {
-                let mut table = self.table();
-                if let Some(admitted) = table.usable(key) {
-                    return Ok(admitted.guard());
-                }
-                match table.dialing.get(&key) {
-                    Some(dialing) => dialing.clone(),
-                    None => {
-                        let (outcome, dialing) = watch::channel(None);
-                        table.dialing.insert(key, dialing.clone());
-                        let dial = self.clone().dial(peer, protocol, outcome);
-                        self.tasks().spawn("dial", dial);
-                        dialing
+            let mut dialing = match self.0.pool.acquire(key)? {
+                Acquired::Guard(guard) => return Ok(guard),
+                Acquired::Wait(dialing) => dialing,
+                Acquired::Dial(outcome) => {
+                    let dialing = outcome.subscribe();
+                    if peer == self.0.local.peer {
+                        self.connect_to_self(protocol);
+                        self.end_dial(key, &outcome, Ok(()));
+                    } else {
+                        self.tasks().spawn("dial", self.clone().dial(key, outcome));
                     }
+                    dialing
                 }
             };
             // The sender is dropped without a result only if the node is shutting down.
@@ -342,21 +329,11 @@ impl Connections {
         Err(LinkError::Unstable { peer })
     }
 
-    /// Returns the connection of this node to itself, for streams, functions and group events.
-    fn loopback(&self, protocol: Alpn) -> Result<ConnectionGuard, LinkError> {
-        if ![STREAMS_ALPN, FUNCTIONS_ALPN, CLIENTS_ALPN].contains(&protocol) {
-            return Err(LinkError::LocalPeer);
-        }
+    /// Creates the connection of this node to itself, for streams, functions and group events.
+    fn connect_to_self(&self, protocol: Alpn) {
         let LocalIdentity {
             peer, incarnation, ..
         } = self.0.local;
-        let mut table = self.table();
-        if let Some(admitted) = table.usable((peer, protocol)) {
-            return Ok(admitted.guard());
-        }
-        let connection = Arc::new(Loopback::new(peer, protocol));
-        let violations = self.0.violations.clone();
-        let tasks = self.tasks().clone();
         // The connection has no keys, and its proofs never leave the process.
         let binding = ChannelBinding {
             local: peer,
@@ -367,13 +344,19 @@ impl Connections {
             incarnation,
             binding,
         };
-        let admitted = AdmittedConnection::new(connection, hello, violations, tasks);
-        table.open.insert((peer, protocol), admitted.clone());
-        drop(table);
-        let guard = admitted.guard();
-        self.tasks()
-            .spawn("connection", self.clone().run_connection(admitted));
-        Ok(guard)
+        self.install(Arc::new(Loopback::new(peer, protocol)), hello);
+    }
+
+    /// Closes the connections to peers if this node has just been paused for so long that the peers
+    /// have closed them.
+    pub(crate) fn notice_pause(&self) {
+        self.0.pool.notice_pause();
+    }
+
+    /// Sends `GOAWAY` on the connections for calls, and waits until every call of a peer has been
+    /// answered. No such connection can be opened afterwards.
+    pub(crate) async fn drain_calls(&self) {
+        self.0.pool.drain().await;
     }
 
     /// Closes all connections with `code` and releases the socket.
@@ -385,28 +368,32 @@ impl Connections {
         &self.0.tasks
     }
 
-    fn table(&self) -> MutexGuard<'_, ConnectionTable> {
-        // A panic cannot leave the table partially updated, so poisoning is ignored.
-        self.0.table.lock().ignore_poison()
+    fn relays(&self) -> MutexGuard<'_, RelayUsage> {
+        self.0.relays.lock().ignore_poison()
     }
 
-    async fn dial(
-        self,
-        peer: PeerId,
-        protocol: Alpn,
-        outcome: watch::Sender<Option<Result<(), LinkError>>>,
-    ) {
+    async fn dial(self, key: SlotKey, outcome: watch::Sender<DialResult>) {
+        let SlotKey { peer, protocol } = key;
         let span = tracing::debug_span!("connect", peer = %peer.short(), %protocol);
         let result = self.dial_and_admit(peer, protocol).instrument(span).await;
         if let Err(error) = &result {
             tracing::debug!(peer = %peer.short(), %protocol, %error, "dial failed");
         }
-        self.table().dialing.remove(&(peer, protocol));
+        self.end_dial(key, &outcome, result);
+    }
+
+    fn end_dial(
+        &self,
+        key: SlotKey,
+        outcome: &watch::Sender<DialResult>,
+        result: Result<(), LinkError>,
+    ) {
+        self.0.pool.handle(key, SlotInput::DialEnded);
         outcome.send_replace(Some(result));
     }
 
     async fn dial_and_admit(&self, peer: PeerId, protocol: Alpn) -> Result<(), LinkError> {
-        let connection = self.connect_to_current_address(peer, protocol).await?;
+        let connection = self.connect_by_any_route(peer, protocol).await?;
         self.admit(connection).await
     }
 
@@ -443,6 +430,8 @@ impl Connections {
     /// Exchanges hellos, and then uses or closes the connection.
     async fn admit(&self, connection: Arc<dyn Connection>) -> Result<(), LinkError> {
         let peer = connection.peer();
+        let handshake = self.0.pool.begin_handshake(SlotKey::of(&*connection));
+        let _handshake = handshake.inspect_err(|error| connection.close(error.close_code(), ""))?;
         let hellos = handshake::exchange(&connection, &self.0.local);
         let result = match self.tasks().timeout(HELLO_TIMEOUT, "hello", hellos).await {
             Some(result) => result,
@@ -452,11 +441,7 @@ impl Connections {
             Ok(peer_hello) => {
                 self.0.addresses.observe(peer, connection.remote_address());
                 self.close_if_relay_has_stopped(&*connection);
-                let violations = self.0.violations.clone();
-                let tasks = self.tasks().clone();
-                self.install(&AdmittedConnection::new(
-                    connection, peer_hello, violations, tasks,
-                ));
+                self.install(connection, peer_hello);
                 // Sending fails only if there is no subscriber.
                 let _ = self.0.handshakes.send(peer);
                 Ok(())
@@ -475,107 +460,6 @@ impl Connections {
                 connection.close(error.close_code(), &reason);
                 Err(error)
             }
-        }
-    }
-
-    fn install(&self, new: &Arc<AdmittedConnection>) {
-        let key = (new.connection().peer(), new.connection().protocol());
-        let mut table = self.table();
-        let decision = table.usable(key).map(|old| {
-            (
-                tie_break::decide(self.0.local.peer, key.0, old.candidate(), new.candidate()),
-                old,
-            )
-        });
-        match decision {
-            None => drop(table.open.insert(key, new.clone())),
-            Some((Resolution::RetireOld, old)) => {
-                table.open.insert(key, new.clone());
-                old.retire();
-            }
-            Some((Resolution::RetireNew, _)) => new.retire(),
-            Some((Resolution::CloseOld, old)) => {
-                table.open.insert(key, new.clone());
-                old.connection()
-                    .close(CloseCode::REPLACED, "the peer has restarted");
-            }
-        }
-        drop(table);
-        self.tasks()
-            .spawn("connection", self.clone().run_connection(new.clone()));
-    }
-
-    /// Dispatches the peer's streams to their protocol until the connection is closed or idle.
-    async fn run_connection(self, admitted: Arc<AdmittedConnection>) {
-        let connection = admitted.connection().clone();
-        let key = (connection.peer(), connection.protocol());
-        let listener = self
-            .0
-            .protocols
-            .listeners
-            .get(&key.1)
-            .map(|it| it.1.clone());
-        let incarnation = admitted.candidate().incarnation;
-        let mut monitor = std::pin::pin!(self.0.liveness.monitor(connection.clone(), incarnation));
-        loop {
-            crate::select! {
-                () = monitor.as_mut() => (),
-                incoming = dispatch_stream(&admitted, listener.as_ref()) => if incoming.is_err() {
-                    self.table().remove(key, &admitted);
-                    return;
-                },
-                code = admitted.unused(self.tasks()) => {
-                    let mut table = self.table();
-                    // The lock prevents a new guard from being created between the check and the
-                    // removal.
-                    if !admitted.is_used() {
-                        table.remove(key, &admitted);
-                        connection.close(code, "");
-                        return;
-                    }
-                },
-            }
-        }
-    }
-}
-
-/// Accepts one stream from the peer and dispatches it to its protocol.
-async fn dispatch_stream(
-    admitted: &Arc<AdmittedConnection>,
-    listener: Option<&mpsc::Sender<IncomingStream>>,
-) -> Result<(), ConnectionError> {
-    let stream = admitted.connection().accept().await?;
-    let incoming = IncomingStream {
-        guard: admitted.guard(),
-        stream,
-    };
-    if let Some(listener) = listener {
-        // Sending fails only if the protocol has stopped because the node is shutting down. The
-        // stream is then reset.
-        let _ = listener.send(incoming).await;
-    }
-    Ok(())
-}
-
-impl ConnectionTable {
-    /// Returns the current connection, unless it is closed.
-    fn usable(&self, key: (PeerId, Alpn)) -> Option<Arc<AdmittedConnection>> {
-        let admitted = self.open.get(&key)?;
-        admitted
-            .connection()
-            .close_reason()
-            .is_none()
-            .then(|| admitted.clone())
-    }
-
-    /// Removes `admitted` if it is still the current connection.
-    fn remove(&mut self, key: (PeerId, Alpn), admitted: &Arc<AdmittedConnection>) {
-        if self
-            .open
-            .get(&key)
-            .is_some_and(|open| Arc::ptr_eq(open, admitted))
-        {
-            self.open.remove(&key);
         }
     }
 }

@@ -4,19 +4,17 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
-use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, CloseCode};
+use smalti_discovery::connections::{DialAction, DialRace, DialRoute};
 use smalti_discovery::paths::{RELAY_ALPN, is_synthetic};
 use smalti_discovery::relays::RelayUsage;
 
 use super::{Connections, LinkError};
-use crate::runtime::{Connection, oneshot};
-
-/// The delay after which a dial also tries the peer's relays. If that fails, the relays are retried
-/// with exponential backoff.
-const RELAY_AFTER: Duration = Duration::from_millis(500);
+use crate::runtime::{Connection, DialError, oneshot};
+use crate::task::future_set::FutureSet;
+use crate::task::optional;
+use crate::task::timer::Timer;
 
 /// A request for a relayed path to `peer`. The result is a synthetic address, which is not a real
 /// network address but stands for that path.
@@ -38,11 +36,12 @@ pub enum PeerPath {
 impl Connections {
     /// Returns the path to `peer`, or `None` if there is no connection.
     pub(crate) fn path_to(&self, peer: PeerId) -> Option<PeerPath> {
-        let address = {
-            let table = self.table();
-            let mut of_peer = table.open.iter().filter(|((of, _), _)| *of == peer);
-            of_peer.next()?.1.connection().remote_address()
-        };
+        let address = self
+            .0
+            .pool
+            .current(|it| it == peer)
+            .first()?
+            .remote_address();
         if !is_synthetic(&address) {
             return Some(PeerPath::Direct(address));
         }
@@ -53,18 +52,17 @@ impl Connections {
     /// Passes an input to the [`RelayUsage`]. If it returns that a relay has stopped, closes the
     /// connections through that relay.
     pub(crate) fn update_relays(&self, input: impl FnOnce(&mut RelayUsage) -> bool) {
-        let mut table = self.table();
-        if input(&mut table.relays) {
-            let open = Vec::from_iter(table.open.values().map(|it| it.connection().clone()));
-            drop(table);
-            open.iter()
-                .for_each(|it| self.close_if_relay_has_stopped(&**it));
+        let has_stopped = input(&mut self.relays());
+        if has_stopped {
+            for connection in self.0.pool.current(|_| true) {
+                self.close_if_relay_has_stopped(&*connection);
+            }
         }
     }
 
     /// Records that `relay` has provided a path.
     pub(crate) fn record_relayed_path(&self, relay: PeerId, address: SocketAddr) {
-        self.table().relays.path_opened(relay, address);
+        self.relays().path_opened(relay, address);
     }
 
     pub(super) fn close_if_relay_has_stopped(&self, connection: &dyn Connection) {
@@ -80,83 +78,68 @@ impl Connections {
             .relay_paths()
             .filter(|_| is_synthetic(&address));
         let relay = paths.and_then(|paths| paths.relay_address(address));
-        relay.is_some_and(|relay| self.table().relays.has_stopped(relay))
+        relay.is_some_and(|relay| self.relays().has_stopped(relay))
     }
 
-    /// Dials `peer` at its known addresses. If new addresses of the peer become known during the
-    /// dial, starts one more dial to those addresses.
-    ///
-    /// The new addresses matter because all callers share one dial. If the peer has restarted at a
-    /// new address, no caller could otherwise reach it until the dial to its old address has timed
-    /// out.
-    pub(super) async fn connect_to_current_address(
+    /// Runs the attempts of a [`DialRace`], and returns the first connection.
+    pub(super) async fn connect_by_any_route(
         &self,
         peer: PeerId,
         protocol: Alpn,
     ) -> Result<Arc<dyn Connection>, LinkError> {
+        let runtime = self.tasks().runtime();
         let known = self.0.addresses.addresses(peer);
-        let is_new = |address: &SocketAddr| !known.contains(address) && !is_synthetic(address);
-        let mut first = pin!(self.connect_by_any_path(peer, protocol));
-        let moved = crate::select! {
-            connected = first.as_mut() => return connected,
-            moved = self.0.addresses.new_addresses(peer, is_new) => moved,
-        };
-        let mut second = pin!(self.connect(Some(peer), moved, &[], protocol));
-        crate::select! {
-            connected = first.as_mut() => match connected {
-                Err(_) => second.await,
-                connected => connected,
-            },
-            connected = second.as_mut() => match connected {
-                Err(_) => first.await,
-                connected => connected,
-            },
-        }
-    }
-
-    /// Dials `peer` directly, and also through a relay if the direct dial is slow or fails.
-    async fn connect_by_any_path(
-        &self,
-        peer: PeerId,
-        protocol: Alpn,
-    ) -> Result<Arc<dyn Connection>, LinkError> {
-        let mut addresses = self.0.addresses.addresses(peer);
-        addresses.retain(|address| !self.uses_stopped_relay(*address));
         let hosts = self.0.addresses.hosts(peer);
-        if protocol == RELAY_ALPN {
+        let mut addresses = known.clone();
+        addresses.retain(|address| !self.uses_stopped_relay(*address));
+        let mut race = if protocol == RELAY_ALPN {
             // A node must connect to a relay directly, because the relay reports the node's source
             // address to other nodes.
             addresses.retain(|address| !is_synthetic(address));
-            return self.connect(Some(peer), addresses, &hosts, protocol).await;
-        }
-        let mut direct = pin!(self.connect(Some(peer), addresses, &hosts, protocol));
-        let runtime = self.tasks().runtime();
-        let mut delay = RELAY_AFTER;
-        let mut has_tried_relay = false;
-        // A peer that has just started may announce its relays later, so retry them while the
-        // direct dial is in progress.
+            DialRace::without_relays()
+        } else {
+            DialRace::new(runtime.now())
+        };
+        let is_new = |address: &SocketAddr| !known.contains(address) && !is_synthetic(address);
+        let mut moved = pin!(self.0.addresses.new_addresses(peer, is_new));
+        let mut timer = Timer::new(runtime.clone());
+        let mut attempts = FutureSet::default();
+        let mut error = LinkError::Dial(DialError::NoAddress { peer: Some(peer) });
         loop {
-            crate::select! {
-                connected = direct.as_mut() => return match connected {
-                    Err(error) if !has_tried_relay => self.connect_by_relay(peer, protocol).await.ok_or(error),
-                    connected => connected,
-                },
-                () = runtime.sleep_until(runtime.now() + delay, "dial") => {}
+            while let Some(action) = race.poll_action() {
+                let DialAction::Start(route) = action else {
+                    return Err(error);
+                };
+                let addresses = addresses.clone();
+                let hosts = &hosts;
+                attempts.push(Box::pin(async move {
+                    let direct = |hosts| self.connect(Some(peer), addresses, hosts, protocol);
+                    let result = match route {
+                        DialRoute::Direct => direct(hosts).await.map_err(Some),
+                        DialRoute::Moved => direct(&[]).await.map_err(Some),
+                        // The error of a direct attempt is more useful.
+                        DialRoute::Relayed => {
+                            self.connect_by_relay(peer, protocol).await.ok_or(None)
+                        }
+                    };
+                    (route, result)
+                }));
             }
-            let mut relayed = pin!(self.connect_by_relay(peer, protocol));
             crate::select! {
-                connected = direct.as_mut() => return match connected {
-                    // The direct dial has failed. Wait for the relay attempt in progress, unless an
-                    // earlier relay attempt has already failed.
-                    Err(error) if !has_tried_relay => relayed.await.ok_or(error),
-                    connected => connected,
+                ended = attempts.next() => match ended {
+                    (_, Ok(connection)) => return Ok(connection),
+                    (route, Err(cause)) => {
+                        error = cause.unwrap_or(error);
+                        race.failed(runtime.now(), route);
+                    }
                 },
-                connected = relayed.as_mut() => if let Some(connection) = connected {
-                    return Ok(connection);
+                new = optional(race.awaits_addresses().then(|| moved.as_mut())) => {
+                    addresses = new;
+                    race.moved();
                 },
-            }
-            if std::mem::replace(&mut has_tried_relay, true) {
-                delay = Backoff::exponential(RELAY_AFTER, Duration::MAX).after(delay);
+                _ = timer.until(race.timeout().map(|at| (at, "dial"))) => {
+                    race.expire(runtime.now());
+                },
             }
         }
     }

@@ -93,9 +93,32 @@ impl Discovery {
         self.0.catalog.borrow().clone()
     }
 
+    /// Returns whether `peer` is probably running.
+    ///
+    /// The result is `false` exactly if this node has no connection to the peer, and the peer's
+    /// entry is overdue or no longer in the catalog. An entry is overdue if it is older than its
+    /// peer's longest announce interval, which is 22.5 s by default. A crashed peer therefore stops
+    /// being live long before its entry expires. A running peer is briefly not live if gossip
+    /// delays its announcement.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) {
+    /// let discovery = network.discovery();
+    /// let catalog = discovery.catalog();
+    /// let live = catalog.peers().filter(|peer| discovery.is_live(peer.id()));
+    /// println!("{} live peers", live.count());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn is_live(&self, peer: &PeerId) -> bool {
+        let now = self.0.tasks.runtime().now();
+        !self.0.connections.is_stale(&self.catalog(), now, peer)
+    }
+
     /// Returns a watcher that is notified when the catalog changes.
     ///
-    /// Periodic renewals of unchanged entries do not cause notifications.
+    /// The renewal of an unchanged entry causes a notification only if the entry was overdue.
     ///
     /// # Examples
     /// ```no_run

@@ -72,8 +72,8 @@ impl SharedMachine {
         self.lock().published_with_rtts.subscribe()
     }
 
-    /// Publishes the current catalog. Wakes all watchers if `wakes` is set, and the watchers of
-    /// RTTs if `rtt_measured` is set.
+    /// Publishes the current catalog. Wakes all watchers if `wakes` is set or an overdue entry has
+    /// been renewed, and the watchers of RTTs if `rtt_measured` is set.
     pub(super) fn publish(&self, wakes: bool, rtt_measured: bool) {
         let state = self.lock();
         for (sender, wakes) in [
@@ -81,8 +81,9 @@ impl SharedMachine {
             (&state.published_with_rtts, wakes || rtt_measured),
         ] {
             sender.send_if_modified(|catalog| {
+                let has_revived = state.machine.catalog().has_revived_since(catalog);
                 catalog.clone_from(state.machine.catalog());
-                wakes
+                wakes || has_revived
             });
         }
     }

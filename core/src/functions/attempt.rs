@@ -48,7 +48,6 @@ impl HandlerResponse {
             Response::NoReply => Self::NoReply,
             Response::Unencodable(reason) => Self::Unencodable(reason),
             Response::TicketExpired => return Err(Failure::CallerTicketExpired),
-            Response::ReplyTooSlow => return Err(Failure::ReplyTooSlow),
             Response::Aborted => return Err(Failure::Unknown),
         })
     }
@@ -109,7 +108,6 @@ pub(super) fn lost(error: &LinkError) -> Failure {
         LinkError::Stream(StreamError::Reset(CloseCode::CALL_TICKET_EXPIRED)) => {
             Failure::CallerTicketExpired
         }
-        LinkError::Stream(StreamError::Reset(CloseCode::CALL_TOO_SLOW)) => Failure::ReplyTooSlow,
         _ => Failure::Unknown,
     }
 }

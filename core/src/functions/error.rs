@@ -124,9 +124,6 @@ pub enum CallError<E> {
     /// This node cancelled the call because the handler's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.
     HandlerTicketExpired,
-    /// The function has run, but the handler has discarded its reply. The transfer had taken longer
-    /// than 10 s plus 1 s per 256 KiB, and another node's call needed the handler's capacity.
-    ReplyTooSlow,
     /// The function has run but produced no reply, because it yielded none or panicked.
     NoReply,
     /// The function has run, but the handler cannot encode its reply or error, or the encoding is
@@ -152,7 +149,6 @@ impl<E> From<Failure> for CallError<E> {
             Failure::Unknown => Self::Unknown,
             Failure::CallerTicketExpired => Self::CallerTicketExpired,
             Failure::HandlerTicketExpired => Self::HandlerTicketExpired,
-            Failure::ReplyTooSlow => Self::ReplyTooSlow,
             Failure::ShuttingDown => Self::ShuttingDown,
         }
     }
@@ -187,10 +183,6 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
             ),
             Self::HandlerTicketExpired => f.write_str(
                 "the call was cancelled: the handler's ticket has expired or is no longer accepted",
-            ),
-            Self::ReplyTooSlow => f.write_str(
-                "the function ran, but its reply was discarded: the transfer was too slow, and \
-                 another node needed the handler's capacity; make fewer concurrent calls",
             ),
             Self::NoReply => f.write_str("the function ran but produced no reply"),
             Self::UnencodableReply(reason) => write!(
@@ -231,7 +223,6 @@ impl<E> CallError<E> {
             | Self::Unknown
             | Self::CallerTicketExpired
             | Self::HandlerTicketExpired
-            | Self::ReplyTooSlow
             | Self::NoReply
             | Self::UnencodableReply(_)
             | Self::Decode(_) => true,

@@ -9,7 +9,6 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::FunctionId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::pool::Pool;
 use smalti_messaging::functions::{
@@ -29,10 +28,6 @@ use crate::discovery::Discovery;
 use crate::meters::{FunctionMeters, FunctionMetrics};
 use crate::task::Tasks;
 use crate::tickets::Gates;
-
-/// The time after a call on a dedicated stream, in addition to two round trips, in which a node
-/// that drains still expects further calls.
-const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
 /// Serves and calls functions (RPC). Clones share their state.
 ///
@@ -55,8 +50,6 @@ pub struct Functions(pub(super) Arc<FunctionsShared>);
 pub(super) struct FunctionsShared {
     /// The tasks of the calls, for which a shutdown waits.
     pub(super) tasks: Tasks,
-    /// The tasks of the shared streams that this node serves, which end after the calls.
-    inbound_tasks: Tasks,
     pub(super) node_tasks: Tasks,
     pub(super) outbound: Arc<Outbound>,
     pub(super) moved: Arc<Mutex<MovedCalls>>,
@@ -65,12 +58,8 @@ pub(super) struct FunctionsShared {
     pub(super) gates: Gates,
     pub(super) meters: FunctionMeters,
     registry: Mutex<FunctionRegistry>,
-    /// The end of the latest [`QUIET_PERIOD`].
-    quiet_at: Mutex<Instant>,
     /// Cancelled when the node starts to shut down. Running handlers may still make calls.
     pub(super) draining: CancellationToken,
-    /// Cancelled when the calls that this node serves have ended.
-    pub(super) drained: CancellationToken,
     /// Cancelled when the running calls have ended, or when their grace period is over.
     pub(super) shutdown: CancellationToken,
 }
@@ -117,17 +106,14 @@ pub(crate) struct FunctionDependencies<'a> {
 pub(crate) fn start(dependencies: FunctionDependencies<'_>) -> Functions {
     let functions = Functions(Arc::new(FunctionsShared {
         tasks: dependencies.tasks.child(),
-        inbound_tasks: dependencies.tasks.child(),
         node_tasks: dependencies.tasks.clone(),
         outbound: Outbound::new(dependencies.tasks.clone(), dependencies.connections.clone()),
         moved: Arc::default(),
-        drained: CancellationToken::new(),
         connections: dependencies.connections.clone(),
         discovery: dependencies.discovery.clone(),
         gates: dependencies.gates.clone(),
         meters: FunctionMeters::new(dependencies.tasks),
         registry: Mutex::default(),
-        quiet_at: Mutex::default(),
         draining: CancellationToken::new(),
         shutdown: CancellationToken::new(),
     }));
@@ -226,7 +212,7 @@ impl Functions {
         self.0.registry.lock().ignore_poison()
     }
 
-    /// Refuses all work that has not started, and waits for the running calls.
+    /// Refuses all work that has not started, and waits for the running calls and those in transit.
     pub(crate) async fn drain(&self) {
         self.0.draining.cancel();
         let served = std::mem::take(&mut self.registry().served);
@@ -234,19 +220,9 @@ impl Functions {
             self.0.discovery.withdraw(offer(std::iter::empty()));
         }
         served.into_values().for_each(|it| it.server.slots.close());
-        // A dedicated stream has no `Closed`, so a call that is in transit when the connection
-        // closes has an unknown outcome. Refuse calls until the callers have seen the withdrawal.
-        let runtime = self.0.tasks.runtime();
-        loop {
-            self.0.tasks.ended().await;
-            let quiet_at = *self.0.quiet_at.lock().ignore_poison();
-            if runtime.now() >= quiet_at {
-                break;
-            }
-            runtime.sleep_until(quiet_at, "calls in transit").await;
-        }
-        self.0.drained.cancel();
-        self.0.inbound_tasks.ended().await;
+        self.0.tasks.ended().await;
+        self.close();
+        self.0.connections.drain_calls().await;
     }
 
     /// Fails new calls.
@@ -278,7 +254,7 @@ impl Functions {
             Message::Share => {
                 if let Some(charge) = permit.without_deadline() {
                     let serve = inbound::serve(self.clone(), link, charge);
-                    self.0.inbound_tasks.spawn("serve a shared stream", serve);
+                    self.0.node_tasks.spawn("serve a shared stream", serve);
                 }
             }
             Message::Fetch(token) => {
@@ -287,13 +263,8 @@ impl Functions {
                     let _ = call.send(link.split().0);
                 }
             }
-            Message::Call(call) => {
-                let connection = link.guard().connection().clone();
-                self.serve_dedicated(link, call, permit).await;
-                let end = self.0.tasks.runtime().now() + QUIET_PERIOD + 2 * connection.rtt();
-                let mut quiet_at = self.0.quiet_at.lock().ignore_poison();
-                *quiet_at = end.max(*quiet_at);
-            }
+            Message::Call(call) => self.serve_dedicated(link, call, permit).await,
+            Message::GoAway => link.guard().report_goaway(),
             _ => {}
         }
     }

@@ -165,6 +165,30 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
         self
     }
 
+    /// Limits the share of this handler that one calling node can occupy. There is no limit by
+    /// default, so one node can occupy all slots until its calls time out, for example by not
+    /// reading streamed replies.
+    ///
+    /// `calls` limits the node's running and queued calls. `bytes` limits the total size of its
+    /// requests and of the last replies that are being sent to it, plus 1 KiB for each. The handler
+    /// refuses a further call as busy, and the caller retries that call until its timeout. A node
+    /// without any call may always make one, regardless of its size.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let builder = network.functions().handler::<u64, u64, ()>("double");
+    /// // One node can occupy at most a quarter of the slots.
+    /// let builder = builder.with_max_concurrent(64).with_node_limit(16, 16 << 20);
+    /// let _handler = builder.serve(|n, _| async move { Ok(n * 2) })?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn with_node_limit(mut self, calls: usize, bytes: usize) -> Self {
+        self.limits.node_calls = calls;
+        self.limits.node_bytes = bytes;
+        self
+    }
+
     /// Lets calls run to completion even if the caller has cancelled them or is unreachable.
     ///
     /// By default, the function's future is then dropped at its next await point.
@@ -217,7 +241,7 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     }
 
     /// Serves a streaming function, whose replies are sent until its stream ends or yields an
-    /// error.
+    /// error. Each call holds one of the handler's slots until then.
     ///
     /// # Errors
     /// Fails under the same conditions as [`serve`](Self::serve).

@@ -1,7 +1,6 @@
 //! Drives the handler's end of a shared stream.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +19,7 @@ use super::handle::Functions;
 use super::responder::{CallReport, Outbox, Responder, SharedResponder};
 use super::serving::{Admitted, IncomingCall, RequestPayload};
 use crate::connections::LinkError;
-use crate::connections::link::{Link, LinkReceiver, LinkSender, linger_expired};
+use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::runtime::coop::yield_now;
 use crate::runtime::{Reservation, oneshot};
 use crate::task::optional;
@@ -42,7 +41,7 @@ struct InboundCalls {
     cancellers: BTreeMap<CallId, oneshot::Sender<()>>,
 }
 
-/// Serves a shared stream until it ends, exceeds the budget of its peer, or the node has drained.
+/// Serves a shared stream until its caller ends it, or until it exceeds the budget of its peer.
 pub(super) async fn serve(
     functions: Functions,
     link: Link<FunctionProtocol>,
@@ -51,7 +50,7 @@ pub(super) async fn serve(
     let connection = link.guard().connection().clone();
     let (reporter, reports) = mpsc::unbounded_channel();
     let outbox = Arc::new(Outbox {
-        connection: connection.clone(),
+        connection,
         reports: reporter,
         room: Arc::new(Semaphore::new(UNSENT_MAX)),
         moved: functions.0.moved.clone(),
@@ -67,23 +66,8 @@ pub(super) async fn serve(
         occupied: None,
         cancellers: BTreeMap::new(),
     };
-    let shared = inbound.functions.0.clone();
-    // A caller that is alive may use the rest of the grace period to receive its replies.
-    let is_unresponsive = async {
-        let mut received = None;
-        while received != Some(connection.received()) {
-            received = Some(connection.received());
-            linger_expired(
-                shared.tasks.clone(),
-                shared.drained.clone(),
-                connection.clone(),
-            )
-            .await;
-        }
-    };
     let is_evicted = crate::select! {
         () = charge.evicted() => true,
-        () = is_unresponsive => false,
         _ = inbound.run(&charge) => false,
     };
     if is_evicted {
@@ -93,7 +77,6 @@ pub(super) async fn serve(
 
 impl InboundCalls {
     async fn run(&mut self, charge: &Reservation<PeerId>) -> Result<(), LinkError> {
-        let mut drained = pin!(self.functions.0.drained.clone().cancelled_owned());
         let mut reports = Vec::new();
         let mut read = 0;
         loop {
@@ -106,7 +89,6 @@ impl InboundCalls {
                     let now = self.now();
                     reports.drain(..).try_for_each(|report| self.report(now, report))?;
                 },
-                () = drained.as_mut() => break,
                 flushed = optional((unsent > 0).then(|| self.sender.flush())) => {
                     flushed?;
                     self.occupied = None;
@@ -127,14 +109,6 @@ impl InboundCalls {
                 },
             }
         }
-        let now = self.now();
-        while let Ok(report) = self.reports.try_recv() {
-            self.report(now, report)?;
-        }
-        self.handle(now, HandlerInput::Drained)?;
-        self.sender.flush().await?;
-        self.sender.finish();
-        self.sender.stopped().await.map(drop)
     }
 
     fn now(&self) -> Instant {

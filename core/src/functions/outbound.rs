@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use futures_util::FutureExt;
 use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
@@ -77,8 +79,8 @@ struct SharedStream {
     tasks: Tasks,
     peer: PeerId,
     resources: Mutex<StreamResources>,
-    /// Wakes the driver if there is a batch to write.
-    has_batch: Notify,
+    /// Wakes the driver if there is a batch to write, or if the stream has ended.
+    has_work: Notify,
 }
 
 struct StreamResources {
@@ -112,7 +114,7 @@ impl SharedStream {
             }),
             tasks,
             peer,
-            has_batch: Notify::new(),
+            has_work: Notify::new(),
         })
     }
 
@@ -152,7 +154,7 @@ impl SharedStream {
                         waker.wake();
                     }
                 }
-                CallerOutput::Write => self.has_batch.notify_one(),
+                CallerOutput::Write => self.has_work.notify_one(),
                 CallerOutput::Fetch { id, token } => {
                     let connection = resources.connection.clone();
                     let connection = connection.expect("only an open stream receives messages");
@@ -166,7 +168,10 @@ impl SharedStream {
                         connection.report_violation(&unexpected_message());
                     }
                 }
-                CallerOutput::End => resources.connection = None,
+                CallerOutput::End => {
+                    resources.connection = None;
+                    self.has_work.notify_one();
+                }
             }
         }
         result
@@ -295,7 +300,9 @@ impl StreamDriver {
         let peer = stream.peer;
         let connections = &self.outbound.connections;
         let link = connections.open::<FunctionProtocol>(peer).await?;
-        stream.lock().connection = Some(link.guard().clone());
+        let connection = link.guard().clone();
+        stream.lock().connection = Some(connection.clone());
+        let mut retired = pin!(connection.retired().fuse());
         let (mut sender, mut receiver) = link.split();
         sender.queue(&Message::Share)?;
         stream.handle(CallerInput::Opened);
@@ -307,19 +314,29 @@ impl StreamDriver {
                 message = receiver.recv() => {
                     let first = match message {
                         // The handler has not even read `Share`, so no call has started.
-                        Err(error) if error.is_request_timeout() => Message::Closed { unread: 0 },
+                        Err(error) if error.is_request_timeout() => {
+                            stream.handle(CallerInput::Rejected);
+                            return Err(error);
+                        }
                         message => message?.ok_or(LinkError::NoResponse { peer })?,
                     };
                     if !self.receive(first, &mut receiver)? {
-                        return std::future::pending().await;
+                        return Ok(());
                     }
                 },
                 flushed = optional(is_writing.then(|| sender.flush())) => flushed?,
                 () = optional((has_batch && !is_writing).then(|| std::future::ready(()))) => {
+                    connection.check_open()?;
                     has_batch = self.next_batch(&mut batch);
                     batch.drain(..).try_for_each(|message| sender.queue(&message))?;
                 },
-                () = stream.has_batch.notified() => has_batch = true,
+                () = retired.as_mut() => stream.handle(CallerInput::GoAway),
+                () = stream.has_work.notified() => {
+                    if !stream.lock().machine.is_open() {
+                        return Ok(());
+                    }
+                    has_batch = true;
+                },
             }
         }
     }

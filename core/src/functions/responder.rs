@@ -78,7 +78,7 @@ pub(super) struct CallReport {
 pub(super) struct Outbox {
     pub(super) connection: Arc<dyn Connection>,
     pub(super) reports: mpsc::UnboundedSender<CallReport>,
-    /// Limits the bytes of the unwritten replies. A further reply waits in its slot.
+    /// Limits the bytes of the unwritten replies. A further reply waits in its task.
     pub(super) room: Arc<Semaphore>,
     pub(super) moved: Arc<Mutex<MovedCalls>>,
 }

@@ -217,12 +217,7 @@ impl FunctionServer {
         };
         let delivery = crate::select! {
             delivery = self.deliver(&mut running, &mut responder, &slot, credentials) => delivery,
-            state = slot.leaves(&[CallState::Running]) => {
-                if state == CallState::Evicted {
-                    responder.interrupt(Response::ReplyTooSlow, CloseCode::CALL_TOO_SLOW);
-                }
-                Ok(false)
-            },
+            _ = slot.leaves(&[CallState::Running]) => Ok(false),
         };
         match delivery {
             Ok(true) => {

@@ -195,7 +195,11 @@ impl Network {
             orphaned_handles: Arc::default(),
         };
         let pauses = metrics.pauses.clone();
-        let reporting = report_pauses(parts.tasks.clone(), move |it| pauses.record(it, 1));
+        let connections = parts.connections.clone();
+        let reporting = report_pauses(parts.tasks.clone(), move |duration| {
+            pauses.record(duration, 1);
+            connections.notice_pause();
+        });
         parts.tasks.spawn("report pauses", reporting);
         let leases = SessionTasks::new(&parts.tasks);
         let supervisor = Supervisor {

@@ -123,6 +123,9 @@ pub trait Connection: Send + Sync + 'static {
 
     /// Waits for the next bidirectional stream that the peer opens.
     ///
+    /// Streams are returned in the order in which the peer has opened them (RFC 9000, section 3.2).
+    /// Otherwise, a call can have an unknown outcome if its connection closes gracefully.
+    ///
     /// # Errors
     /// Returns a [`ConnectionError`] if the connection is closed.
     fn accept(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>>;

@@ -6,6 +6,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 
 use super::{Tasks, warn_limited};
+use crate::runtime::limits::IDLE_TIMEOUT;
 
 /// The interval of the timer. A pause is measured from the first timer that it delays, so the
 /// result is too short by up to this interval.
@@ -24,12 +25,20 @@ struct PauseState {
     due: Option<Instant>,
     /// The end of the last pause.
     resumed_at: Instant,
+    /// The number of recorded pauses that were [long](Pauses::long_pauses).
+    long_pauses: u64,
 }
 
 impl PauseState {
     /// Returns the duration of the pause that has not been recorded yet, if there is one.
     fn current(&self, now: Instant) -> Option<Duration> {
         Some(now.since(self.due?)).filter(|delay| *delay >= PAUSE_MIN)
+    }
+
+    /// The delay of the timer is shorter than the pause, by up to its interval.
+    fn long_pauses(&self, now: Instant) -> u64 {
+        let is_long = |delay| delay + CHECK_INTERVAL >= IDLE_TIMEOUT;
+        self.long_pauses + u64::from(self.current(now).is_some_and(is_long))
     }
 }
 
@@ -40,11 +49,17 @@ impl Pauses {
         state.resumed_at > start || state.current(now).is_some()
     }
 
+    /// Returns the number of pauses until `now` that were as long as the transport's idle timeout.
+    pub(crate) fn long_pauses(&self, now: Instant) -> u64 {
+        self.0.lock().ignore_poison().long_pauses(now)
+    }
+
     /// Records that the tasks are running, and that the next check is at `due`. Returns the
     /// duration of the pause that has just ended, if any.
     fn check(&self, now: Instant, due: Instant) -> Option<Duration> {
         let mut state = self.0.lock().ignore_poison();
         let pause = state.current(now);
+        state.long_pauses = state.long_pauses(now);
         state.due = Some(due);
         if pause.is_some() {
             state.resumed_at = now;

@@ -157,13 +157,19 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LostCallRetried
         | Mutant::WithdrawnCallNotStarted
         | Mutant::UnansweredCallNotStarted
-        | Mutant::CallReadAfterClose
+        | Mutant::GoAwayEndsCalls
+        | Mutant::GoAwayNotAwaited
+        | Mutant::GoAwayOvertakesCall
+        | Mutant::ConnectedAfterDrain
+        | Mutant::PausedConnectionUsed
+        | Mutant::RelayNotAwaited
+        | Mutant::UptimeFromWallClock
         | Mutant::FailedFetchNotCancelled
         | Mutant::ExpiredCallWritten
         | Mutant::CallWrittenWithoutTicket
         | Mutant::CallIdReused
-        | Mutant::SlowTransferExpires
-        | Mutant::SlowTransferRetained
+        | Mutant::ReplyRetainsSlot
+        | Mutant::NodeLimitIgnored
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected

@@ -204,9 +204,6 @@ impl ChurnPlan {
         let mut rng = streams.stream("plan");
         let mut faults = FaultPlan::swarm(&mut rng);
         faults.offset_max = faults.offset_max.min(OFFSET_MAX);
-        // Disable random clock jumps, which could add up to more skew than nodes tolerate.
-        // `NodeStep::RolledBack` sets clocks back instead.
-        faults.jumps = None;
         faults.spared = below(&mut rng, 2) as u32;
         let config = random_config(&mut rng);
         let steps = random_steps(&mut streams.stream("steps"), nodes);

@@ -11,7 +11,7 @@ use smalti_discovery::{
     Config, Event, Identity, Input, Message, Output, RequestError, SyncMessage,
 };
 use smalti_sim::faults::Fault;
-use smalti_sim::rng::Streams;
+use smalti_sim::rng::{Streams, between};
 use smalti_sim::{NodeIndex, internal};
 
 use super::gossip::Gossip;
@@ -57,6 +57,8 @@ pub(super) struct OverlayEnvironment {
     /// A node without bootstrap peers, which only joins when it is instructed to dial.
     unseeded: Option<NodeIndex>,
     pub(super) members: OverlayMembers,
+    /// Whether each node has a random announce interval, up to that of `config`.
+    has_mixed_intervals: bool,
     pub(super) meter: TrafficMeter,
     pub(super) coverage: Coverage,
     gossip: Gossip,
@@ -73,6 +75,7 @@ impl OverlayEnvironment {
             config,
             bootstrap,
             unseeded: None,
+            has_mixed_intervals: false,
             members: OverlayMembers::new(streams, nodes),
             meter: TrafficMeter::new(nodes),
             coverage: Coverage::default(),
@@ -85,6 +88,12 @@ impl OverlayEnvironment {
     /// Enables checking of the peer events that each node emits.
     pub(super) fn with_view_checks(mut self, nodes: u32) -> Self {
         self.views = Some(PeerViews::new(nodes, self.config.purge_after));
+        self
+    }
+
+    /// Gives each node a random announce interval, between a tenth and all of the configured one.
+    pub(super) const fn with_mixed_intervals(mut self) -> Self {
+        self.has_mixed_intervals = true;
         self
     }
 
@@ -192,6 +201,11 @@ impl Environment<Node> for OverlayEnvironment {
             wall,
         };
         let mut config = self.config.clone();
+        if self.has_mixed_intervals {
+            let longest = config.announce_interval;
+            let rng = &mut streams.stream("announce interval");
+            config.announce_interval = between(rng, longest / 10, longest);
+        }
         config.bootstrap = bootstrap.into_iter().map(Into::into).collect();
         Node::new(now, identity, config, streams.stream("discovery"))
     }

@@ -41,7 +41,7 @@ impl fmt::Display for Alpn {
 }
 
 /// A node's side of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Side {
     /// The node initiated the connection.
     Dialer,

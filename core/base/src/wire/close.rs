@@ -69,8 +69,6 @@ codes! {
     STREAM_ENDED = 10_410, "the producer has ended";
     /// The ticket of the peer expired or was rejected during a call.
     CALL_TICKET_EXPIRED = 20_403, "the ticket expired during the call";
-    /// A reply was too slow, and the call of another node needed its capacity.
-    CALL_TOO_SLOW = 20_413, "the reply is too slow";
     /// The peer failed to prove that it knows the group key.
     GROUP_NOT_PROVED = 30_401, "invalid proof of the group key";
     /// The peer failed to prove that it knows the group's write key.

@@ -90,7 +90,7 @@ impl Discovery {
     /// it waits one round trip for the message to be received, because that neighbour may be about
     /// to evict the node and would then miss the message.
     pub(super) fn leave(&mut self, now: Instant, request: RequestId) {
-        self.own.depart(self.records.wall(now));
+        self.own.depart(now, self.records.wall(now));
         self.records.put_own(now, self.own.entry().clone());
         let has_peers = self.catalog().peers_count() > 0 || self.views.has_peers();
         let neighbours = self.views.active().len();

@@ -36,17 +36,12 @@ const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 const LOST_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The interval at which the presence of a bootstrap peer is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// An entry always counts as fresh up to this age, even if this node's announce interval is short.
-/// Peers with the default settings renew their entries at least twice in this time.
-const FRESH_AGE_MIN: Duration = Duration::from_secs(45);
 /// The number of attempts for a manually dialled peer.
 const DIAL_ATTEMPTS: u32 = 8;
 /// The maximum number of seeds that are dialled at the same time.
 const CONCURRENT_DIALS_MAX: usize = 3;
 
 pub(in super::super) struct Seeds {
-    /// The age up to which an entry indicates that its peer is alive.
-    fresh_age: Duration,
     seeds: Vec<Seed>,
     seeds_at: Instant,
     lost: VecDeque<LostPeer>,
@@ -97,7 +92,6 @@ struct LostPeer {
 impl Seeds {
     pub(super) fn new(now: Instant, local: &PeerId, config: &Config) -> Self {
         let mut seeds = Self {
-            fresh_age: FRESH_AGE_MIN.max(config.announce_interval_max() * 2),
             seeds: Vec::new(),
             seeds_at: Instant::FAR_FUTURE,
             lost: VecDeque::new(),
@@ -270,7 +264,7 @@ impl Seeds {
                     // entry of a crashed peer stays in the catalog for minutes.
                     !r.entry.is_departed()
                         && Some(r.version) > seed.lost
-                        && ctx.records.age(ctx.now, r) <= self.fresh_age
+                        && ctx.records.age(ctx.now, r) <= 2 * r.entry.announce_interval_max()
                 });
             if is_present && seed.expiry == SeedExpiry::WhenDiscovered {
                 seed.expiry = SeedExpiry::Now;

@@ -34,6 +34,8 @@ pub(super) fn entry(
             sequence,
         },
         updated_at: WallTime::from_micros(EPOCH + started),
+        uptime_ms: 0,
+        announce_interval_ms: 22_500,
         status: if is_departed {
             Status::Departed
         } else {

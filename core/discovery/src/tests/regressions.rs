@@ -1,5 +1,6 @@
 //! Regression tests for past defects.
 
+use smalti_base::Mutant;
 use smalti_base::id::{Incarnation, SecretKey, Tag};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::PeerAddr;
@@ -25,6 +26,47 @@ fn clock_correction_does_not_start_a_new_run() {
     let after = single.machine.local();
     assert_eq!(after.version(), before.version().next());
     assert_eq!((after.updated_at(), after.started_at()), (right, right));
+}
+
+#[test]
+fn a_step_of_the_wall_clock_does_not_change_the_uptime() {
+    let mut single = SingleNode::new(Config::default());
+    let started_at = single.machine.local().started_at();
+    single.advance(Duration::from_secs(60));
+    single.input(Input::Wall(started_at));
+    let change = LocalChange::AddTags(vec![Tag::from("since")]);
+    single.request(Command::Local(change)).unwrap();
+    let uptime = single.machine.local().announced_uptime();
+    assert_eq!(uptime, Duration::from_secs(60), "the uptime has changed");
+}
+
+#[test]
+#[should_panic(expected = "the uptime has changed")]
+fn an_uptime_from_the_wall_clock_is_detected() {
+    Mutant::enable_on_thread(Some(Mutant::UptimeFromWallClock));
+    a_step_of_the_wall_clock_does_not_change_the_uptime();
+}
+
+#[test]
+fn an_entry_is_overdue_after_the_announce_interval_of_its_own_peer() {
+    for seconds in [2, 60] {
+        let mut single = SingleNode::new(Config::default());
+        let config = Config {
+            announce_interval: Duration::from_secs(seconds),
+            ..Config::default()
+        };
+        let longest = config.announce_interval_max();
+        let identity = identity("test", "peer", Incarnation::from_bytes([8; 16]));
+        let rng = rand::SeedableRng::seed_from_u64(2);
+        let entry = Discovery::new(single.now, identity, config, rng)
+            .local()
+            .clone();
+        single.request(Command::Feed(entry.clone())).unwrap();
+        let catalog = single.machine.catalog();
+        let due = single.now + longest;
+        assert!(!catalog.is_overdue(due, entry.id()));
+        assert!(catalog.is_overdue(due + Duration::from_millis(1), entry.id()));
+    }
 }
 
 #[test]

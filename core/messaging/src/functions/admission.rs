@@ -3,16 +3,13 @@
 //! ```text
 //!  admit --> Arriving --> Queued --> Running --> Abandoned
 //!               |           |           |           |
-//!            Refused     Refused     Evicted     Expired
-//!            Expired                 Expired
+//!            Refused     Refused     Expired     Expired
+//!            Expired
 //! ```
 //!
-//! Liveness: a request that arrives slowly, or a last reply that leaves slowly, occupies capacity
-//! without using it. Such a transfer is evicted if another node's call needs that capacity, and if
-//! that node has a smaller share of it. The second condition keeps two slow nodes from evicting all
-//! of each other's transfers.
+//! No call is ended in favour of another one. A running call holds a slot until its last reply fits
+//! into the handler's budget for replies.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
@@ -23,17 +20,14 @@ use super::{Call, CallRefusal, PAYLOAD_LEN_MAX, metadata_len};
 
 /// The maximum total size in bytes of the requests that a handler holds.
 const REQUESTS_LEN_MAX: usize = 64 << 20;
-/// The size that each call has in addition to its request.
+/// The maximum total size in bytes of the last replies that a handler sends without a slot.
+const REPLIES_LEN_MAX: usize = 64 << 20;
+/// The size that each call has in addition to its request or its last reply.
 const OVERHEAD: usize = 1 << 10;
 /// The maximum duration of a call, regardless of the caller's timeout.
 const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The time before its deadline at which a call leaves the queue, in addition to two round trips.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
-
-/// Returns the time after which the transfer of `len` bytes is slow: 10 s, and 1 s per 256 KiB.
-const fn transfer_time(len: usize) -> Duration {
-    Duration::from_secs(10 + (len >> 18) as u64)
-}
 
 /// The limits of a handler.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +36,10 @@ pub struct HandlerLimits {
     pub max_concurrent: usize,
     /// The maximum number of further calls.
     pub max_waiting: usize,
+    /// The maximum number of calls of one node.
+    pub node_calls: usize,
+    /// The maximum size in bytes of the requests and last replies of one node.
+    pub node_bytes: usize,
     /// Whether a function continues after its deadline.
     pub runs_to_completion: bool,
 }
@@ -51,6 +49,8 @@ impl Default for HandlerLimits {
         Self {
             max_concurrent: 256,
             max_waiting: 1_024,
+            node_calls: usize::MAX,
+            node_bytes: usize::MAX,
             runs_to_completion: false,
         }
     }
@@ -66,14 +66,12 @@ pub enum CallState {
     Arriving,
     /// The call waits for a slot.
     Queued,
-    /// The call has a slot.
+    /// The function runs, or its last reply is being sent.
     Running,
     /// The deadline has passed, so the function continues without sending replies.
     Abandoned,
     /// The function must not start.
     Refused(CallRefusal),
-    /// The last reply is too slow, and must not be sent any further.
-    Evicted,
     /// The call must end.
     Expired,
 }
@@ -82,30 +80,39 @@ pub enum CallState {
 struct AdmittedCall {
     caller: PeerId,
     state: CallState,
-    /// The size that the call counts towards the limit, which is zero after an eviction.
-    len: usize,
+    usage: Usage,
     may_wait: bool,
-    has_slot: bool,
     deadline: Instant,
     /// The time before the deadline at which the call leaves the queue, without round trips.
     margin: Duration,
-    /// The end of the current state, or the time at which its transfer becomes slow.
+    /// The end of the current state.
     timeout: Instant,
 }
 
 /// The capacity that some calls use.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
+    /// The calls that have a slot or wait for one.
     calls: usize,
     slots: usize,
-    len: usize,
+    requests_len: usize,
+    /// The size of the last replies that have released their slots.
+    replies_len: usize,
 }
 
 impl Usage {
-    fn release(&mut self, call: &AdmittedCall) {
-        self.calls -= 1;
-        self.slots -= usize::from(call.has_slot);
-        self.len -= call.len;
+    const fn len(self) -> usize {
+        self.requests_len + self.replies_len
+    }
+
+    /// Returns this usage after a part of it has changed from `old` to `new`.
+    const fn replacing(self, old: Self, new: Self) -> Self {
+        Self {
+            calls: self.calls - old.calls + new.calls,
+            slots: self.slots - old.slots + new.slots,
+            requests_len: self.requests_len - old.requests_len + new.requests_len,
+            replies_len: self.replies_len - old.replies_len + new.replies_len,
+        }
     }
 }
 
@@ -117,8 +124,8 @@ pub struct Admission {
     calls: BTreeMap<AdmissionId, AdmittedCall>,
     queue: BTreeSet<AdmissionId>,
     timeouts: BTreeSet<(Instant, AdmissionId)>,
-    /// The calls whose transfer is slow.
-    slow: BTreeSet<AdmissionId>,
+    /// The sizes of the last replies that wait in their slots.
+    replies: BTreeMap<AdmissionId, usize>,
     total: Usage,
     by_caller: BTreeMap<PeerId, Usage>,
     is_closed: bool,
@@ -140,13 +147,17 @@ impl Admission {
         self.total.slots >= self.limits.max_concurrent
     }
 
-    /// Returns whether a call of `len` bytes fits in addition to `usage`.
-    fn has_room(&self, usage: Usage, len: usize) -> bool {
-        let capacity = self
-            .limits
-            .max_concurrent
-            .saturating_add(self.limits.max_waiting);
-        usage.calls < capacity && usage.len + len <= REQUESTS_LEN_MAX
+    /// Returns whether a further call of `len` bytes is within the limits.
+    fn has_room(&self, caller: &PeerId, len: usize) -> bool {
+        let limits = &self.limits;
+        let capacity = limits.max_concurrent.saturating_add(limits.max_waiting);
+        let node = self.usage(caller);
+        // Liveness: a request that alone exceeds the node's limit could never run.
+        let is_within_share = node == Usage::default()
+            || (node.calls < limits.node_calls && node.len() + len <= limits.node_bytes);
+        self.total.calls < capacity
+            && self.total.requests_len + len <= REQUESTS_LEN_MAX
+            && (is_within_share || mutant!(NodeLimitIgnored))
     }
 
     fn usage(&self, caller: &PeerId) -> Usage {
@@ -169,11 +180,7 @@ impl Admission {
         if self.is_closed {
             return Err(CallRefusal::UnknownFunction);
         }
-        // A call that may not wait has other handlers to try, so it needs no eviction.
-        if call.may_wait && !self.has_room(self.total, len) {
-            self.evict_for_room(caller, len);
-        }
-        if (self.is_full() && !call.may_wait) || !self.has_room(self.total, len) {
+        if (self.is_full() && !call.may_wait) || !self.has_room(&caller, len) {
             return Err(CallRefusal::Busy);
         }
         let id = self.next_id;
@@ -181,20 +188,21 @@ impl Admission {
         let admitted = AdmittedCall {
             caller,
             state: CallState::Arriving,
-            len,
+            usage: Usage::default(),
             may_wait: call.may_wait,
-            has_slot: false,
             deadline,
             margin: (call.left / 10).min(REFUSAL_MARGIN),
-            timeout: deadline.min(arrived + transfer_time(request_len)),
+            timeout: deadline,
         };
         self.timeouts.insert((admitted.timeout, id));
         self.calls.insert(id, admitted);
         self.next_id += 1;
-        for usage in [&mut self.total, self.by_caller.entry(caller).or_default()] {
-            usage.calls += 1;
-            usage.len += len;
-        }
+        let usage = Usage {
+            calls: 1,
+            requests_len: len,
+            ..Usage::default()
+        };
+        self.charge(id, usage);
         Ok((id, deadline))
     }
 
@@ -219,7 +227,6 @@ impl Admission {
                 CallState::Queued,
                 call.deadline - call.margin - 2 * rtt(),
             );
-            self.evict_for_slots();
         } else {
             self.end(id, CallState::Refused(CallRefusal::Busy));
         }
@@ -227,94 +234,62 @@ impl Admission {
 
     /// Records that a running call has begun to send its last reply, which has `len` bytes.
     pub fn begin_reply(&mut self, now: Instant, id: AdmissionId, len: usize) {
-        if let Some(call) = self
-            .calls
-            .get(&id)
-            .filter(|it| it.state == CallState::Running)
-        {
-            self.set(
-                id,
-                CallState::Running,
-                call.timeout.min(now + transfer_time(len)),
-            );
+        if *self.state(id) == CallState::Running && !self.release_slot(id, len) {
+            self.replies.insert(id, len);
         }
+        self.expire(now);
+    }
+
+    /// Charges a last reply of `len` bytes to the budget for replies instead of a slot, and returns
+    /// whether it fits.
+    ///
+    /// Liveness: a reply on a slow link would otherwise occupy a slot without using it.
+    fn release_slot(&mut self, id: AdmissionId, len: usize) -> bool {
+        let call = &self.calls[&id];
+        let usage = Usage {
+            replies_len: OVERHEAD + len,
+            ..Usage::default()
+        };
+        let total = self.total.replacing(call.usage, usage);
+        let node = self.usage(&call.caller).replacing(call.usage, usage);
+        let fits = total.replies_len <= REPLIES_LEN_MAX
+            && node.len() <= self.limits.node_bytes
+            && !mutant!(ReplyRetainsSlot);
+        if fits {
+            self.charge(id, usage);
+        }
+        fits
     }
 
     /// Releases the capacity of a call that has ended.
     pub fn remove(&mut self, now: Instant, id: AdmissionId) {
-        self.release(id);
+        self.charge(id, Usage::default());
         let Some(call) = self.calls.remove(&id) else {
             return;
         };
         self.timeouts.remove(&(call.timeout, id));
         self.queue.remove(&id);
-        self.slow.remove(&id);
+        self.replies.remove(&id);
+        if !self.replies.is_empty() {
+            let mut replies = std::mem::take(&mut self.replies);
+            replies.retain(|id, len| !self.release_slot(*id, *len));
+            self.replies = replies;
+        }
         self.expire(now);
     }
 
-    fn release(&mut self, id: AdmissionId) {
-        let Some(call) = self.calls.get_mut(&id).filter(|call| call.len > 0) else {
+    /// Sets the capacity that a call uses.
+    fn charge(&mut self, id: AdmissionId, usage: Usage) {
+        let Some(call) = self.calls.get_mut(&id) else {
             return;
         };
-        self.total.release(call);
-        let usage = self.by_caller.entry(call.caller).or_default();
-        usage.release(call);
-        if usage.calls == 0 {
+        let old = std::mem::replace(&mut call.usage, usage);
+        self.total = self.total.replacing(old, usage);
+        let node = self.by_caller.entry(call.caller).or_default();
+        *node = node.replacing(old, usage);
+        if *node == Usage::default() {
             self.by_caller.remove(&call.caller);
         }
-        call.len = 0;
-        call.has_slot = false;
-    }
-
-    /// Returns the slow transfers. The newest ones are first, because they lose the least progress.
-    fn slow_transfers(&self) -> impl Iterator<Item = (AdmissionId, &AdmittedCall)> {
-        self.slow.iter().rev().map(|id| (*id, &self.calls[id]))
-    }
-
-    /// Makes room for a call of `len` bytes, unless the evictions would not suffice.
-    fn evict_for_room(&mut self, caller: PeerId, len: usize) {
-        let share = self.usage(&caller).len;
-        let mut rest = self.total;
-        let mut victims = Vec::new();
-        for (id, call) in self.slow_transfers() {
-            if !self.has_room(rest, len) && self.usage(&call.caller).len > share {
-                rest.release(call);
-                victims.push(id);
-            }
-        }
-        if self.has_room(rest, len) {
-            victims.into_iter().for_each(|id| self.evict(id));
-        }
-    }
-
-    /// Passes the slots of slow replies to the queued calls of nodes with fewer slots.
-    fn evict_for_slots(&mut self) {
-        while self.is_full() && !self.queue.is_empty() && !mutant!(SlowTransferRetained) {
-            let slots = |call: &AdmittedCall| self.usage(&call.caller).slots;
-            let replies = self.slow_transfers().filter(|(_, call)| call.has_slot);
-            let Some((victim, reply)) = replies.min_by_key(|(_, call)| Reverse(slots(call))) else {
-                return;
-            };
-            let most = slots(reply);
-            // Passing one slot between nodes with almost equal shares would only swap their roles.
-            let is_deprived = |own: usize| own == 0 || own + 1 < most;
-            // The call passes the queue, which may consist of the slow node's own calls.
-            let mut queue = self.queue.iter();
-            let Some(&next) = queue.find(|id| is_deprived(slots(&self.calls[id]))) else {
-                return;
-            };
-            self.evict(victim);
-            self.start(next);
-        }
-    }
-
-    fn evict(&mut self, id: AdmissionId) {
-        let state = match self.state(id) {
-            CallState::Arriving => CallState::Refused(CallRefusal::RequestTooSlow),
-            _ => CallState::Evicted,
-        };
-        self.end(id, state);
-        self.release(id);
     }
 
     /// Refuses all calls that have not started, so that their callers try another handler.
@@ -332,12 +307,6 @@ impl Admission {
         {
             match self.state(id) {
                 CallState::Queued => self.end(id, CallState::Refused(CallRefusal::QueueTimeout)),
-                CallState::Arriving | CallState::Running
-                    if timeout < self.calls[&id].deadline && !mutant!(SlowTransferExpires) =>
-                {
-                    self.set(id, self.state(id).clone(), self.calls[&id].deadline);
-                    self.slow.insert(id);
-                }
                 CallState::Running if self.limits.runs_to_completion => {
                     self.set(id, CallState::Abandoned, now + CALL_TIME_MAX);
                 }
@@ -349,7 +318,6 @@ impl Admission {
         {
             self.start(next);
         }
-        self.evict_for_slots();
     }
 
     /// Returns the next time at which [`expire`](Self::expire) must be called.
@@ -372,11 +340,13 @@ impl Admission {
     }
 
     fn start(&mut self, id: AdmissionId) {
-        if let Some(call) = self.calls.get_mut(&id) {
-            call.has_slot = true;
-            self.total.slots += 1;
-            self.by_caller.entry(call.caller).or_default().slots += 1;
+        if let Some(call) = self.calls.get(&id) {
             let deadline = call.deadline;
+            let usage = Usage {
+                slots: 1,
+                ..call.usage
+            };
+            self.charge(id, usage);
             self.set(id, CallState::Running, deadline);
         }
     }
@@ -397,7 +367,6 @@ impl Admission {
             CallState::Queued => self.queue.insert(id),
             _ => self.queue.remove(&id),
         };
-        self.slow.remove(&id);
         call.state = state;
         call.timeout = timeout;
         self.changed.push(id);
@@ -409,7 +378,7 @@ mod tests {
     use smalti_base::Mutant;
     use smalti_base::id::Digest;
 
-    use super::CallState::{Abandoned, Arriving, Evicted, Expired, Queued, Refused, Running};
+    use super::CallState::{Abandoned, Arriving, Expired, Queued, Refused, Running};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -424,6 +393,7 @@ mod tests {
             max_concurrent,
             max_waiting,
             runs_to_completion,
+            ..HandlerLimits::default()
         })
     }
 
@@ -489,80 +459,74 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_request_is_evicted_only_for_another_node_that_needs_its_room() {
+    fn slow_transfers_continue_until_their_deadline() {
         let mut handler = Admission::new(HandlerLimits::default());
-        let mut large = call(u32::MAX, true);
-        large.left = 200 * SECOND;
+        let replying = submit(&mut handler);
+        handler.begin_reply(START, replying, PAYLOAD_LEN_MAX);
+        let large = call(u32::MAX, true);
         let ids = [(); 3].map(|()| handler.admit(START, A, &large).unwrap().0);
-        assert_eq!(handler.admit(START, B, &large), Err(CallRefusal::Busy));
-        let later = START + 100 * SECOND;
+        let later = START + 29 * SECOND;
         handler.expire(later);
-        assert_eq!(handler.admit(later, A, &large), Err(CallRefusal::Busy));
-        let elsewhere = call(u32::MAX, false);
-        assert_eq!(handler.admit(later, B, &elsewhere), Err(CallRefusal::Busy));
-        handler.admit(later, B, &call(0, true)).unwrap();
+        assert_eq!(handler.admit(later, B, &large), Err(CallRefusal::Busy));
         assert_eq!(ids.map(|id| handler.state(id)), [&Arriving; 3]);
-        handler.admit(later, B, &large).unwrap();
-        let evicted = Refused(CallRefusal::RequestTooSlow);
-        let states = ids.map(|id| handler.state(id));
-        assert_eq!(states, [&Arriving, &Arriving, &evicted]);
-        handler.expire(START + 200 * SECOND);
-        assert_eq!(handler.state(ids[0]), &Expired);
+        assert_eq!(handler.state(replying), &Running);
+        handler.expire(later + SECOND);
+        assert_eq!(
+            [ids[0], replying].map(|id| handler.state(id)),
+            [&Expired; 2]
+        );
     }
 
     #[test]
-    fn slow_replies_are_evicted_until_the_nodes_have_equal_shares() {
+    fn a_last_reply_releases_its_slot_once_it_fits_into_the_budget() {
+        let mut handler = handler(false);
+        let ids = [(); 4].map(|()| {
+            let id = submit(&mut handler);
+            assert_eq!(handler.state(id), &Running, "the slot is retained");
+            handler.begin_reply(START, id, PAYLOAD_LEN_MAX);
+            id
+        });
+        let next = submit_from(&mut handler, B);
+        assert_eq!(handler.state(next), &Queued);
+        handler.remove(START, ids[0]);
+        assert_eq!(handler.state(next), &Running);
+        (1..=next).for_each(|id| handler.remove(START, id));
+        assert!(handler.by_caller.is_empty() && handler.total == Usage::default());
+    }
+
+    #[test]
+    #[should_panic(expected = "the slot is retained")]
+    fn a_reply_that_retains_its_slot_is_detected() {
+        Mutant::enable_on_thread(Some(Mutant::ReplyRetainsSlot));
+        a_last_reply_releases_its_slot_once_it_fits_into_the_budget();
+    }
+
+    #[test]
+    fn a_node_stays_within_its_limit() {
         let mut handler = Admission::new(HandlerLimits {
-            max_concurrent: 5,
+            node_calls: 2,
+            node_bytes: 1 << 20,
             ..HandlerLimits::default()
         });
-        let replying = [(); 5].map(|()| submit(&mut handler));
-        let own = submit(&mut handler);
-        for id in replying {
-            handler.begin_reply(START, id, 256 << 10);
-        }
-        let first = submit_from(&mut handler, B);
-        handler.expire(START + 10 * SECOND);
-        assert_eq!(handler.state(first), &Queued);
-        handler.expire(START + 11 * SECOND);
-        assert_eq!(handler.state(first), &Running, "the other node is starved");
-        let [second, third] = [(); 2].map(|()| submit_from(&mut handler, B));
-        let states = replying.map(|id| handler.state(id));
-        assert_eq!(states, [&Running, &Running, &Running, &Evicted, &Evicted]);
-        for id in [replying[3], replying[4]] {
-            handler.remove(START + 11 * SECOND, id);
-        }
-        let states = [own, second, third].map(|id| handler.state(id));
-        assert_eq!(states, [&Queued, &Running, &Queued]);
-        for id in 0..=third {
-            handler.remove(START + 11 * SECOND, id);
-        }
-        assert!(handler.by_caller.is_empty() && handler.slow.is_empty());
+        let is_admitted = |handler: &mut Admission, caller, len| {
+            handler.admit(START, caller, &call(len, true)).is_ok()
+        };
+        let [first, second] = [(); 2].map(|()| submit(&mut handler));
+        assert!(!is_admitted(&mut handler, A, 0), "the limit is exceeded");
+        handler.begin_reply(START, first, 1 << 20);
+        assert!(!is_admitted(&mut handler, A, 0));
+        handler.begin_reply(START, second, 1 << 19);
+        assert!(!is_admitted(&mut handler, A, 1 << 19));
+        assert!(is_admitted(&mut handler, A, 1 << 18));
+        assert!(is_admitted(&mut handler, B, 2 << 20));
+        assert!(!is_admitted(&mut handler, B, 0));
     }
 
     #[test]
-    #[should_panic(expected = "the other node is starved")]
-    fn a_slow_reply_that_is_never_evicted_is_detected() {
-        Mutant::enable_on_thread(Some(Mutant::SlowTransferRetained));
-        slow_replies_are_evicted_until_the_nodes_have_equal_shares();
-    }
-
-    #[test]
-    fn a_slow_reply_continues_until_its_deadline() {
-        let mut handler = handler(false);
-        let id = submit(&mut handler);
-        handler.begin_reply(START, id, 0);
-        handler.expire(START + 29 * SECOND);
-        assert_eq!(handler.state(id), &Running, "the reply has ended early");
-        handler.expire(START + 30 * SECOND);
-        assert_eq!(handler.state(id), &Expired);
-    }
-
-    #[test]
-    #[should_panic(expected = "the reply has ended early")]
-    fn a_slow_reply_that_expires_early_is_detected() {
-        Mutant::enable_on_thread(Some(Mutant::SlowTransferExpires));
-        a_slow_reply_continues_until_its_deadline();
+    #[should_panic(expected = "the limit is exceeded")]
+    fn an_ignored_limit_is_detected() {
+        Mutant::enable_on_thread(Some(Mutant::NodeLimitIgnored));
+        a_node_stays_within_its_limit();
     }
 
     #[test]

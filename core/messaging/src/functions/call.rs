@@ -36,8 +36,6 @@ pub enum Failure {
     CallerTicketExpired,
     /// The caller has cancelled the call, because the handler's ticket has expired.
     HandlerTicketExpired,
-    /// The handler has discarded a slow reply, because another node's call needed its capacity.
-    ReplyTooSlow,
     /// The local node is shutting down.
     ShuttingDown,
 }

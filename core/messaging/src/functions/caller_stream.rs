@@ -2,12 +2,14 @@
 //!
 //! At-most-once execution depends on its decision whether a call may have started.
 //!
-//! | State | Withdrawal | The stream is lost | `Closed { unread }` |
+//! | State | Withdrawal | The stream is lost | The stream is rejected |
 //! | --- | --- | --- | --- |
 //! | Queued | Not started | Not started | Not started |
-//! | Written | Unknown; cancel | Unknown | Not started from `unread` on, otherwise unknown |
-//! | Moved | Unknown; cancel | Unknown | The fetch continues until the closing timeout |
+//! | Written | Unknown; cancel | Unknown | Not started |
+//! | Moved | Unknown; cancel | Unknown | Unknown |
 //! | Ended | Its outcome | Unchanged | Unchanged |
+//!
+//! After `GOAWAY`, the stream accepts no further call, and ends once its calls have ended.
 //!
 //! An outcome remains until its caller takes it, so a withdrawal that races with the end of the
 //! stream finds the outcome.
@@ -23,8 +25,6 @@ use super::{Call, CallId, Message, Response};
 
 /// A stream ends if no call has used it for between one and two of these intervals.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after `Closed` within which a call that has moved must receive its first response.
-const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size in bytes at which a batch takes no further call. Later calls can still be withdrawn.
 const BATCH_LEN: usize = 64 << 10;
 /// The size in bytes of the queued calls at which a further call is [delayed](StartedCall).
@@ -54,6 +54,10 @@ pub enum CallerInput {
     Opened,
     /// The stream could not be opened, or has failed.
     Lost,
+    /// The handler has reset the stream without reading its first message.
+    Rejected,
+    /// One of the nodes has retired the connection.
+    GoAway,
     /// The handler has sent a message.
     Received(Message),
     /// The fetch of a call has ended.
@@ -121,7 +125,7 @@ enum OutboundCall {
 enum StreamPhase {
     Opening,
     Open,
-    /// The handler has drained, and only fetches continue.
+    /// The connection is retired, and only the pending calls continue.
     Closing,
     Ended,
 }
@@ -139,7 +143,7 @@ pub struct CallerStream {
     cancelled: Vec<CallId>,
     /// Whether a call has started in the current idle interval.
     is_used: bool,
-    /// The end of the idle interval, or the closing timeout.
+    /// The end of the idle interval.
     timeout: Instant,
     outputs: VecDeque<CallerOutput>,
 }
@@ -197,6 +201,12 @@ impl CallerStream {
 
     /// Removes a call, cancels it at the handler, and returns what is known about it.
     pub fn withdraw(&mut self, id: CallId) -> SharedOutcome {
+        let outcome = self.remove(id);
+        self.end_if_finished();
+        outcome
+    }
+
+    fn remove(&mut self, id: CallId) -> SharedOutcome {
         match self.calls.remove(&id) {
             Some(OutboundCall::Queued { call, .. }) => {
                 self.queued_len -= call.len();
@@ -235,17 +245,16 @@ impl CallerStream {
         Some(outcome)
     }
 
-    /// Returns whether the stream carries messages. After `Closed`, the driver must ignore the
-    /// stream, because its end would also end the fetches.
+    /// Returns whether the stream carries messages.
     #[must_use]
-    pub fn is_open(&self) -> bool {
-        self.phase == StreamPhase::Open
+    pub const fn is_open(&self) -> bool {
+        matches!(self.phase, StreamPhase::Open | StreamPhase::Closing)
     }
 
     /// Returns whether [`next_batch`](Self::next_batch) has work to do.
     #[must_use]
     pub fn has_batch(&self) -> bool {
-        self.phase == StreamPhase::Open && (self.queued_len > 0 || !self.cancelled.is_empty())
+        self.is_open() && (self.queued_len > 0 || !self.cancelled.is_empty())
     }
 
     /// Appends the next messages to `batch`. Their calls then count as written. `has_ticket`
@@ -288,23 +297,24 @@ impl CallerStream {
             let QueuedCall { call, request, .. } = queued;
             batch.push(Message::Start { id, call, request });
         }
+        self.end_if_finished();
     }
 
     /// Must precede the change that adds work to the next batch.
     fn announce_write(&mut self) {
-        if self.phase == StreamPhase::Open && !self.has_batch() {
+        if self.is_open() && !self.has_batch() {
             self.outputs.push_back(CallerOutput::Write);
         }
     }
 
     fn cancel(&mut self, id: CallId) {
-        if self.phase == StreamPhase::Open {
+        if self.is_open() {
             self.announce_write();
             self.cancelled.push(id);
         }
     }
 
-    fn receive(&mut self, now: Instant, message: Message) {
+    fn receive(&mut self, message: Message) {
         match message {
             Message::Answer {
                 id,
@@ -319,14 +329,9 @@ impl CallerStream {
                     self.outputs.push_back(CallerOutput::Fetch { id, token });
                 }
             }
-            Message::Closed { unread } => {
-                self.phase = StreamPhase::Closing;
-                self.timeout = now + CLOSING_TIMEOUT;
-                self.end_unanswered(unread);
-            }
             _ => {
                 self.outputs.push_back(CallerOutput::Violation);
-                self.end();
+                self.end(&UNKNOWN);
             }
         }
     }
@@ -358,32 +363,38 @@ impl CallerStream {
         self.end_call(id, SharedOutcome::Lost(failure));
     }
 
-    /// Ends the calls that depend on the shared stream. The handler has read no call from `unread`
-    /// on.
-    fn end_unanswered(&mut self, unread: CallId) {
+    /// Ends the stream. The calls that were written but not answered end with `unanswered`.
+    fn end(&mut self, unanswered: &SharedOutcome) {
+        self.phase = StreamPhase::Ended;
         self.queued_len = 0;
         self.cancelled.clear();
         for (&id, state) in &mut self.calls {
             *state = OutboundCall::Ended(match state {
                 OutboundCall::Queued { .. } => SharedOutcome::NotStarted,
-                // Safety: only the handler knows which of the written calls it has not read.
-                OutboundCall::Written if id >= unread || mutant!(UnansweredCallNotStarted) => {
+                // Safety: only the handler knows whether it has read a written call.
+                OutboundCall::Written if mutant!(UnansweredCallNotStarted) => {
                     SharedOutcome::NotStarted
                 }
-                OutboundCall::Written => UNKNOWN,
-                OutboundCall::Moved | OutboundCall::Ended(_) => continue,
+                OutboundCall::Written => unanswered.clone(),
+                OutboundCall::Moved => {
+                    self.outputs.push_back(CallerOutput::EndFetch(id));
+                    UNKNOWN
+                }
+                OutboundCall::Ended(_) => continue,
             });
             self.outputs.push_back(CallerOutput::Wake(id));
         }
+        self.outputs.push_back(CallerOutput::End);
     }
 
-    fn end(&mut self) {
-        self.phase = StreamPhase::Ended;
-        self.end_unanswered(CallId::MAX);
-        for id in Vec::from_iter(self.calls.keys().copied()) {
-            self.end_call(id, UNKNOWN);
+    /// Ends a closing stream without pending calls, for which the handler's node may be waiting.
+    fn end_if_finished(&mut self) {
+        // Safety: ending the stream earlier would make the outcome of its written calls unknown.
+        if self.phase == StreamPhase::Closing
+            && (!self.has_pending_calls() || mutant!(GoAwayEndsCalls))
+        {
+            self.end(&UNKNOWN);
         }
-        self.outputs.push_back(CallerOutput::End);
     }
 
     fn has_pending_calls(&self) -> bool {
@@ -402,40 +413,36 @@ impl Machine for CallerStream {
     type Input = CallerInput;
     type Output = CallerOutput;
 
-    fn handle(&mut self, now: Instant, input: CallerInput) {
+    fn handle(&mut self, _: Instant, input: CallerInput) {
         match (self.phase, input) {
             (StreamPhase::Ended, _) => {}
-            (_, CallerInput::Lost) => self.end(),
+            (_, CallerInput::Lost) => self.end(&UNKNOWN),
+            (_, CallerInput::Rejected) => self.end(&SharedOutcome::NotStarted),
             (_, CallerInput::FetchEnded(id, result)) => self.end_fetch(id, result),
             (StreamPhase::Opening, CallerInput::Opened) => {
                 self.phase = StreamPhase::Open;
                 self.outputs.push_back(CallerOutput::Write);
             }
-            (StreamPhase::Open, CallerInput::Received(message)) => self.receive(now, message),
-            (_, CallerInput::Opened | CallerInput::Received(_)) => {}
+            (StreamPhase::Opening, _) | (_, CallerInput::Opened) => {}
+            (_, CallerInput::Received(message)) => self.receive(message),
+            (_, CallerInput::GoAway) => self.phase = StreamPhase::Closing,
         }
+        self.end_if_finished();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
         if self.phase == StreamPhase::Ended || now < self.timeout {
             return;
         }
-        let is_needed = std::mem::take(&mut self.is_used) || self.has_pending_calls();
-        if self.phase != StreamPhase::Closing && is_needed {
+        if std::mem::take(&mut self.is_used) || self.has_pending_calls() {
             self.timeout = now + IDLE_INTERVAL;
         } else {
-            self.end();
+            self.end(&UNKNOWN);
         }
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        match self.phase {
-            StreamPhase::Opening | StreamPhase::Open => {
-                Some((self.timeout, "idle stream of calls"))
-            }
-            StreamPhase::Closing => Some((self.timeout, "closed stream of calls")),
-            StreamPhase::Ended => None,
-        }
+        (self.phase != StreamPhase::Ended).then_some((self.timeout, "idle stream of calls"))
     }
 
     fn poll_output(&mut self) -> Option<CallerOutput> {
@@ -450,11 +457,7 @@ impl Machine for CallerStream {
                     assert!(id >= self.unwritten, "call {id} was skipped");
                     queued_len += call.len();
                 }
-                OutboundCall::Written => assert_eq!(self.phase, StreamPhase::Open),
-                OutboundCall::Moved => assert!(matches!(
-                    self.phase,
-                    StreamPhase::Open | StreamPhase::Closing
-                )),
+                OutboundCall::Written | OutboundCall::Moved => assert!(self.is_open()),
                 OutboundCall::Ended(_) => {}
             }
         }

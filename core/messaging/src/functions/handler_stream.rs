@@ -39,8 +39,6 @@ pub enum HandlerInput {
     Received(Message),
     /// A call has made progress.
     Call(CallId, CallEvent),
-    /// The node has drained, and all events of its calls have been passed in.
-    Drained,
 }
 
 /// A call that the driver must start or refuse.
@@ -103,7 +101,7 @@ impl HandlerStream {
     }
 
     fn receive(&mut self, message: Message) {
-        // Safety: ids increase, so no call starts twice, and `Closed` names all unread calls.
+        // Safety: ids increase, so no call starts twice.
         let first = if mutant!(CallIdReused) {
             0
         } else {
@@ -190,12 +188,6 @@ impl Machine for HandlerStream {
         match input {
             HandlerInput::Received(message) => self.receive(message),
             HandlerInput::Call(id, event) => self.advance(id, event),
-            HandlerInput::Drained => {
-                // Safety: the caller sends the unread calls elsewhere, so none may start here.
-                self.is_closed = !mutant!(CallReadAfterClose);
-                let unread = self.unread;
-                self.send(Message::Closed { unread });
-            }
         }
     }
 

@@ -75,11 +75,9 @@ pub enum Message {
         /// The handler's id of the call.
         token: u64,
     },
-    /// The handler's node has drained, and ends a shared stream.
-    Closed {
-        /// The calls from this id on have not started.
-        unread: CallId,
-    },
+    /// The only message of a stream, after which the sender opens no stream for a new call on this
+    /// connection.
+    GoAway,
 }
 
 /// A handler's response to a call.
@@ -104,8 +102,6 @@ pub enum Response {
     TicketExpired,
     /// The call has ended without a result, for example at its deadline.
     Aborted,
-    /// The handler has discarded a slow reply, because another node's call needed its capacity.
-    ReplyTooSlow,
 }
 
 impl Response {
@@ -178,9 +174,6 @@ pub enum CallRefusal {
     /// The metadata exceeds 8 KiB. The caller detects this without sending the call.
     #[error("the metadata exceeds the maximum of {METADATA_LEN_MAX} bytes")]
     MetadataTooLarge,
-    /// The request was arriving slowly, and another node's call needed its capacity.
-    #[error("the request was arriving too slowly, and another node needed the handler's capacity")]
-    RequestTooSlow,
 }
 
 /// The functions that a node serves according to its catalog entry.

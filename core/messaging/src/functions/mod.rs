@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!   caller     Share, and then Start or Cancel for each call
-//!   handler    an Answer for each call, and Closed if the node has drained
+//!   handler    an Answer for each call
 //! ```
 //!
 //! A call has a dedicated stream, which starts with `Call`, if its replies are streamed, or if its
@@ -20,6 +20,9 @@
 //!   Item, reply, ..  Unencodable    the function ran, but its reply cannot be sent
 //!   Item, reply, ..  NoReply        the function panicked
 //! ```
+//!
+//! Before a connection closes, each end opens a stream with `GoAway`. See
+//! [`smalti_discovery::connections`].
 //!
 //! | Module | Decides |
 //! | --- | --- |

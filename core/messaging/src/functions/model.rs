@@ -7,6 +7,8 @@
 //! 2. Each call has exactly one outcome, and leaves no state behind.
 //! 3. No call is written after its deadline, or after its handler's ticket has expired.
 //! 4. No message starts a call twice.
+//! 5. Without a fault, the outcome of a call is unknown only if its caller has withdrawn it.
+//! 6. After `GOAWAY`, the stream ends as soon as its calls have ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -60,8 +62,10 @@ pub enum ModelStep {
     Tick,
     /// The handler's ticket expires.
     Revoke,
-    /// The handler's node has drained.
-    Drain,
+    /// The connection is retired, because it is replaced or because a node has sent `GOAWAY`.
+    GoAway,
+    /// The handler resets the stream before it has read a message.
+    Reject,
     /// The caller loses the stream. The handler can still read what was written.
     Lose,
     /// The handler receives the caller's first call again.
@@ -129,7 +133,9 @@ pub struct StreamModel {
     fetches: BTreeMap<CallId, FetchState>,
     /// The handler's end, until it notices that the stream is lost.
     handler: Option<HandlerStream>,
-    is_drained: bool,
+    is_retired: bool,
+    /// Whether the stream or a fetch has failed.
+    has_fault: bool,
     tasks: BTreeMap<CallId, HandlerTask>,
     to_handler: VecDeque<Message>,
     to_caller: VecDeque<Message>,
@@ -167,7 +173,8 @@ impl StreamModel {
             waiting: BTreeMap::new(),
             fetches: BTreeMap::new(),
             handler: Some(HandlerStream::default()),
-            is_drained: false,
+            is_retired: false,
+            has_fault: false,
             tasks: BTreeMap::new(),
             to_handler: VecDeque::new(),
             to_caller: VecDeque::new(),
@@ -182,8 +189,8 @@ impl StreamModel {
     pub fn steps(&self) -> Vec<ModelStep> {
         let is_alive = self.driver != DriverState::Ended;
         let has_handler = self.handler.is_some();
-        let may_drain = has_handler && !self.is_drained && self.tasks.is_empty();
-        let may_read = self.caller.is_open() && !self.to_caller.is_empty();
+        let is_open = self.caller.is_open();
+        let may_read = is_open && !self.to_caller.is_empty();
         let mut steps = Vec::new();
         let mut add = |step, is_possible: bool| steps.extend(is_possible.then_some(step));
         add(ModelStep::Start, self.calls_left > 0);
@@ -194,7 +201,8 @@ impl StreamModel {
         add(ModelStep::HandlerEnds, has_handler && !is_alive);
         add(ModelStep::Tick, is_alive);
         add(ModelStep::Revoke, is_alive && self.has_ticket);
-        add(ModelStep::Drain, may_drain);
+        add(ModelStep::GoAway, is_open && !self.is_retired);
+        add(ModelStep::Reject, is_open && self.started.is_empty());
         add(ModelStep::Lose, is_alive);
         add(ModelStep::Repeat, has_handler && self.started.contains(&0));
         for (&id, call) in &self.waiting {
@@ -233,10 +241,21 @@ impl StreamModel {
                 self.caller.handle(self.now, CallerInput::Received(message));
             }
             ModelStep::Answer(id) => self.answer(id, Response::Last),
-            ModelStep::Abort(id) => self.answer(id, Response::Aborted),
+            ModelStep::Abort(id) => {
+                self.has_fault = true;
+                self.answer(id, Response::Aborted);
+            }
             ModelStep::Fetch(id) => self.fetch(id),
             ModelStep::Poll(id) => match self.caller.take_outcome(id) {
-                Some(outcome) => self.conclude(id, &outcome),
+                Some(outcome) => {
+                    let is_known = !matches!(outcome, SharedOutcome::Lost(_));
+                    let is_excused = self.has_fault || self.is_forged;
+                    assert!(
+                        is_known || is_excused,
+                        "an outcome is unknown without a fault"
+                    );
+                    self.conclude(id, &outcome);
+                }
                 None => self.waiting.get_mut(&id).expect("a call").is_woken = false,
             },
             ModelStep::HandlerEnds => self.drop_handler(),
@@ -257,17 +276,27 @@ impl StreamModel {
                     self.conclude(id, &SharedOutcome::NotStarted);
                 }
             }
-            ModelStep::FailFetch(id) => self.end_fetch(id, Err(Failure::Unknown)),
+            ModelStep::FailFetch(id) => {
+                self.has_fault = true;
+                self.end_fetch(id, Err(Failure::Unknown));
+            }
             ModelStep::Tick => {
                 self.now += TICK;
                 self.caller.handle_timeout(self.now);
             }
             ModelStep::Revoke => self.has_ticket = false,
-            ModelStep::Drain => {
-                self.is_drained = true;
-                self.handle(HandlerInput::Drained);
+            ModelStep::GoAway => {
+                self.is_retired = true;
+                self.caller.handle(self.now, CallerInput::GoAway);
             }
-            ModelStep::Lose => self.caller.handle(self.now, CallerInput::Lost),
+            ModelStep::Reject => {
+                self.drop_handler();
+                self.caller.handle(self.now, CallerInput::Rejected);
+            }
+            ModelStep::Lose => {
+                self.has_fault = true;
+                self.caller.handle(self.now, CallerInput::Lost);
+            }
             ModelStep::Repeat => self.forge_for_handler(Message::Start {
                 id: 0,
                 call: header(),
@@ -429,6 +458,8 @@ impl StreamModel {
             return;
         }
         assert!(self.waiting.is_empty(), "a call has no outcome");
+        let is_alive = self.driver != DriverState::Ended;
+        assert!(!(self.is_retired && is_alive), "a retired stream remains");
         let is_clean = self.handler.as_ref().is_none_or(HandlerStream::is_empty);
         assert!(is_clean, "state remains at the handler");
     }
@@ -489,7 +520,7 @@ mod tests {
         let tests: [MutantTest<()>; 7] = [
             (Mutant::WithdrawnCallNotStarted, search, STARTED),
             (Mutant::UnansweredCallNotStarted, search, STARTED),
-            (Mutant::CallReadAfterClose, search, STARTED),
+            (Mutant::GoAwayEndsCalls, search, "unknown without a fault"),
             (Mutant::FailedFetchNotCancelled, search, "state remains"),
             (Mutant::ExpiredCallWritten, search, "after its deadline"),
             (Mutant::CallWrittenWithoutTicket, search, "without a ticket"),

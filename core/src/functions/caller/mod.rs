@@ -155,7 +155,8 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         }
     }
 
-    /// Returns whether this node knows a handler that it may call.
+    /// Returns whether this node knows a [live](crate::discovery::Discovery::is_live) handler that
+    /// it may call. A call also tries the other handlers, as a last resort.
     ///
     /// If the caller requires a ticket, a handler counts only after its ticket has been validated.
     #[must_use]
@@ -163,7 +164,7 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         self.when().available().is_condition_met()
     }
 
-    /// Waits until this node knows a handler that it may call.
+    /// Waits until a handler [is available](Self::is_available).
     ///
     /// # Errors
     /// Returns [`Stopped::ShutDown`] if the node shuts down first.

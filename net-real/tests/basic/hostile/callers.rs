@@ -112,7 +112,7 @@ async fn a_protocol_violation_closes_only_its_connection() {
         })],
         vec![start(0, &[0; 1_000], |it| it.len = 0)],
         vec![start(0, &[0; SHARED_LEN_MAX + 1], |_| ())],
-        vec![Message::Closed { unread: 0 }],
+        vec![Message::GoAway],
     ];
     for (count, messages) in (1..).zip(violations) {
         let (_dialer, connection, _stream) = share(&node, &messages).await;

@@ -24,6 +24,7 @@ mod undisturbed_calls;
 mod waiting_reads;
 
 #[cfg(feature = "long")]
+mod call_connections;
 mod cancellation;
 #[cfg(feature = "long")]
 mod churn;

@@ -1,14 +1,17 @@
-//! Tests a function that has more pending calls than a connection has streams.
+//! Tests functions that have more pending calls than their handler or connection can serve.
 
 use std::future::{pending, ready};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
+use futures_util::stream;
 use smalti::prelude::*;
-use smalti_sim::Simulation;
+use smalti::streams::Raw;
+use smalti_sim::{Simulation, sleep};
 
 function!(Wait = fn(u64) -> u64, "wait");
 function!(Double = fn(u64) -> u64, "double");
+function!(Export = fn(()) -> Raw, "export");
 
 #[test]
 fn overloaded_function_does_not_block_other_functions() {
@@ -41,6 +44,28 @@ fn overloaded_function_does_not_block_other_functions() {
             _ = flood => Err("the flood has ended".into()),
             () = others => Ok(()),
         }
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn a_node_limit_leaves_slots_for_other_nodes() {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.service("server", async |network| {
+        let builder = Export::handler(&network).with_max_concurrent(2);
+        let replies = |(), _| stream::repeat(Ok(Raw::from(vec![0; 100_000])));
+        let _handler = builder.with_node_limit(1, usize::MAX).serve_many(replies)?;
+        pending().await
+    });
+    let simulation = simulation.service("stalled", async |network| {
+        let export = Export::caller(&network).build();
+        let _unread = join(export.stream(()), export.stream(())).await;
+        pending().await
+    });
+    let simulation = simulation.host("other", async |network| {
+        sleep(Duration::from_secs(10)).await;
+        let export = Export::caller(&network).with_timeout(Duration::from_secs(2));
+        Ok(export.build().stream(()).await.map(drop)?)
     });
     simulation.run().unwrap();
 }

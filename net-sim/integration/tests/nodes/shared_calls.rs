@@ -159,11 +159,9 @@ fn slow_transfers_continue_until_their_timeout() {
 
 #[cfg(feature = "long")]
 #[test]
-fn a_slow_reply_yields_its_slot_to_another_node() {
+fn slow_replies_neither_fail_nor_occupy_the_slots() {
     let simulation = distant_server(100_000).host("slow", async |network| {
-        let results = join_all((0..300).map(|_| echo(&network, 1, 60_000))).await;
-        let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
-        assert_eq!(errors, [CallError::ReplyTooSlow]);
+        try_join_all((0..300).map(|_| echo(&network, 1, 60_000))).await?;
         Ok(())
     });
     let simulation = simulation.host("other", async |network| {
