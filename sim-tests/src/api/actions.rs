@@ -75,9 +75,9 @@ actions! {
 actions! {
     /// A call that serves or calls a function.
     FunctionCall {
-        Serve, ServeOneSlot, ServeToCompletion, DropHandler, Call, CallMany, CallIdempotent,
-        CallRemote, CallRouted, CallFailing, CallHastily, CallLong, CallLarge, Download, Stream,
-        StreamSlowly, DropCallers, Probe,
+        Serve, ServeOneSlot, ServeSlotPerNode, ServeToCompletion, DropHandler, Call, CallMany,
+        CallIdempotent, CallRemote, CallRouted, CallFailing, CallHastily, CallLong, CallLarge,
+        Download, Stream, StreamSlowly, DropCallers, Probe,
     }
 }
 

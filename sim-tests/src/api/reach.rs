@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::actions::NodeAction;
 use super::context::FAILOVER;
-use super::journal::{Journal, Period, ProcessIndex};
+use super::journal::{Journal, Period, ProcessIndex, Stamp};
 
 /// The resolution of a stamp.
 pub(super) const CLOCK_STEP: Duration = Duration::from_millis(10);
@@ -18,15 +18,25 @@ impl Journal {
     /// Returns whether a fault can have left the catalog of `process` outdated in `period`, or can
     /// have made a peer unreachable.
     ///
-    /// The orderly end of the node's previous process is no fault, so that the process is a job.
+    /// An orderly shutdown is a fault only for the nodes that lose their bootstrap peer.
     pub(super) fn hides_peers(&self, process: ProcessIndex, period: Period) -> bool {
-        let process = self.process(process);
+        let node = self.process(process).node;
         self.faults.iter().any(|fault| {
-            let is_predecessor = fault.action == NodeAction::Shutdown
-                && fault.node == process.node
-                && fault.period.from < process.started;
+            let is_of_bootstrap_peer = fault.node == 0 && node != 0 && !self.setup.uses_mdns;
             let effect = fault.period.extended(FAILOVER + ANNOUNCE_INTERVAL);
-            !is_predecessor && effect.overlaps(period)
+            (fault.action != NodeAction::Shutdown || is_of_bootstrap_peer)
+                && effect.overlaps(period)
         })
+    }
+
+    /// Returns whether `process` is a restarted bootstrap peer, which the other nodes may not have
+    /// dialled again by `at`.
+    pub(super) fn is_isolated(&self, process: ProcessIndex, at: Stamp) -> bool {
+        let process = self.process(process);
+        let mut faults = self.faults.iter();
+        process.node == 0
+            && !self.setup.uses_mdns
+            && at < process.started.plus(FAILOVER + ANNOUNCE_INTERVAL)
+            && faults.any(|it| it.node == 0 && it.period.from < process.started)
     }
 }

@@ -13,7 +13,15 @@ const PAUSE: StepAction = StepAction::Node(NodeAction::Pause);
 
 pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
     let count = dice.pick(&[1, 2, 2, 2, 2, 3, 3, 3, 3, 4]);
-    let latency_ms = dice.pick(&[None, Some(2), Some(10), Some(40), Some(90), Some(200)]);
+    let latency_ms = dice.pick(&[
+        None,
+        Some(2),
+        Some(10),
+        Some(40),
+        Some(90),
+        Some(200),
+        Some(200),
+    ]);
     let is_stream = subject == Subject::Stream;
     let limit = dice.pick(&[128 << 10, 128 << 10, 512 << 10, 1 << 20]);
     WorldSetup {
@@ -86,7 +94,9 @@ pub(super) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         steps: Vec::new(),
     };
     writer.opening();
-    writer.random_steps(&enabled, 8);
+    if writer.dice.percent(60) {
+        writer.random_steps(&enabled, 10);
+    }
     match is_stream {
         true => writer.stream_episode(),
         false => writer.call_episode(),
@@ -229,7 +239,7 @@ impl StepWriter<'_> {
     fn call_episode(&mut self) {
         use FunctionCall::{
             Call, CallLarge, CallLong, CallMany, CallRemote, Download, Probe, Serve, ServeOneSlot,
-            Stream, StreamSlowly,
+            ServeSlotPerNode, Stream, StreamSlowly,
         };
         let node = self.node();
         let handler = self.other_node(node);
@@ -273,12 +283,15 @@ impl StepWriter<'_> {
             // The last node occupies a handler, which another node then calls.
             roll if roll < 46 || self.setup.bandwidth.is_some() && roll < 65 => {
                 let slow = self.setup.nodes.len() - 1;
-                self.add_function(0, &[ServeOneSlot]);
+                self.add_function(0, &[ServeOneSlot, ServeSlotPerNode]);
                 if self.setup.bandwidth.is_some() && self.dice.percent(50) {
                     self.add_function(slow, &[Download]);
                     self.then_after(&[1_000, 23_000, 23_000]);
                 } else {
-                    self.add_function(slow, &[StreamSlowly]);
+                    for _ in 0..self.dice.pick(&[1, 4]) {
+                        self.add_function(slow, &[StreamSlowly]);
+                        self.then_after(&[100]);
+                    }
                 }
                 self.add_function(node, &calls);
             }

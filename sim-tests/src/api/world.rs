@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
-use smalti_sim::faults::Latency;
+use smalti_sim::faults::{Latency, LinkFaults};
 use smalti_sim::{NodeIndex, OperationId};
 
 use super::actions::StepAction;
@@ -169,6 +169,12 @@ impl WorldSetup {
         let mean = 2 * Duration::from_millis(self.latency_ms.unwrap_or(20));
         let sync = Duration::from_millis(if self.has_slow_disks { 200 } else { 0 });
         sync + if self.has_jitter { 2 * mean } else { mean }
+    }
+
+    /// Returns the longest time of one round trip, including the buffers of a slow link.
+    pub(super) fn loaded_round_trip(&self) -> Duration {
+        let buffer = self.bandwidth.map(|_| LinkFaults::default().buffer);
+        self.longest_round_trip() + 2 * buffer.unwrap_or_default()
     }
 
     /// Returns the longest time of one round trip on links that are not saturated.

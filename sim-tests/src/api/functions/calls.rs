@@ -21,6 +21,8 @@ use crate::api::process::AppProcess;
 
 const SINGLE: &str = "single";
 const STREAMING: &str = "streaming";
+/// The bytes that one node may occupy in a handler that limits them. A large reply exceeds this.
+const NODE_BYTES_MAX: usize = 30_000;
 /// The time in which all steps must end, which exceeds the longest timeout.
 const STEPS_END_WITHIN: Duration = Duration::from_secs(210);
 
@@ -131,6 +133,9 @@ impl AppProcess {
             match kind {
                 HandlerKind::Plain => builder,
                 HandlerKind::OneSlot => builder.with_max_concurrent(1),
+                HandlerKind::SlotPerNode => builder
+                    .with_max_concurrent(self.run.setup.nodes.len())
+                    .with_node_limit(1, NODE_BYTES_MAX),
                 HandlerKind::ToCompletion => builder.run_to_completion(),
             }
         };

@@ -16,7 +16,7 @@ use crate::api::reach::{ANNOUNCE_INTERVAL, CLOCK_STEP, DISCOVERY};
 const DRAIN_TIME: Duration = Duration::from_secs(12);
 /// A pause that certainly exceeds the idle timeout of 10 s, as the paused node measures it.
 const LONG_FREEZE: Duration = Duration::from_secs(11);
-/// A handler refuses a queued call this long before its deadline, plus a round trip.
+/// A handler refuses a queued call this long before its deadline, plus two round trips.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 /// A bound on the round trips for a new connection, a refusal and a small call.
 const CALL_ROUND_TRIPS: u32 = 8;
@@ -120,7 +120,7 @@ impl Journal {
         if self.process(call.process).stopped < call.period.until {
             return Ok(None);
         }
-        let margin = REFUSAL_MARGIN + self.setup.longest_round_trip() + 2 * CLOCK_STEP;
+        let margin = REFUSAL_MARGIN + 2 * self.setup.loaded_round_trip() + 2 * CLOCK_STEP;
         let has_expired = call.period.length() + margin >= call.shape.timeout;
         let is_lost = matches!(error, CallError::Unknown);
         if is_lost && self.outlasts_drain(call) {
@@ -140,7 +140,9 @@ impl Journal {
         if !self.could_succeed(call) {
             return Ok(None);
         }
-        if self.hides_peers(call.process, call.period) {
+        if self.hides_peers(call.process, call.period)
+            || self.is_isolated(call.process, call.period.from)
+        {
             return Ok(Some(CALL_FAULT));
         }
         Err("a call times out although a handler has time for it".to_owned())
@@ -195,16 +197,24 @@ impl Journal {
     fn could_succeed(&self, call: &RpcRecord) -> bool {
         let round_trip = self.setup.longest_round_trip();
         let occupation = |it: &RpcRecord| it.shape.work + it.shape.read_pause + 2 * round_trip;
-        let mut handlers = self.functions.handlers.iter();
-        let has_one_slot = handlers
-            .any(|it| it.kind == HandlerKind::OneSlot && self.serving(it).overlaps(call.period));
+        let has = |kind| {
+            let mut handlers = self.functions.handlers.iter();
+            handlers.any(|it| it.kind == kind && self.serving(it).overlaps(call.period))
+        };
         let is_streamed = |it: &RpcRecord| it.shape.caller == CallerKind::Streaming;
         let mut needed = CALL_ROUND_TRIPS * round_trip + occupation(call);
         for other in &self.functions.calls {
             if other.period.extended(round_trip).overlaps(call.period) {
                 needed += self.transfer_time(other);
-                if has_one_slot && is_streamed(other) == is_streamed(call) {
+                if is_streamed(other) != is_streamed(call) || std::ptr::eq(other, call) {
+                    continue;
+                }
+                if has(HandlerKind::OneSlot) {
                     needed += occupation(other);
+                }
+                // The calls of a node that is at its limit do not queue, and can overtake this one.
+                if has(HandlerKind::SlotPerNode) && other.process == call.process {
+                    return false;
                 }
             }
         }
@@ -238,6 +248,11 @@ impl Journal {
         });
         if handler.kind == HandlerKind::OneSlot && running.next().is_some() {
             return Err("a handler exceeds its slots");
+        }
+        let is_of_same_node =
+            |it: &Execution| self.functions.calls[it.call].process == call.process;
+        if handler.kind == HandlerKind::SlotPerNode && running.any(is_of_same_node) {
+            return Err("a node exceeds its limit in a handler");
         }
         let end = execution.period.until;
         if handler.kind == HandlerKind::ToCompletion {
@@ -291,10 +306,8 @@ impl Journal {
             let serving = self.serving(handler);
             serving.from.max(process.started).plus(DISCOVERY) < probe.at && probe.at < serving.until
         };
-        // A new node without a bootstrap list waits until its peers dial it again.
-        let has_no_list = process.node == 0 && !self.setup.uses_mdns;
-        let is_isolated = has_no_list && probe.at < process.started.plus(ANNOUNCE_INTERVAL);
-        let is_hidden = is_isolated || self.hides_peers(probe.process, probe.at.until(probe.at));
+        let is_hidden = self.is_isolated(probe.process, probe.at)
+            || self.hides_peers(probe.process, probe.at.until(probe.at));
         if handlers.any(is_known) && !is_hidden {
             return Err("a served function is not available");
         }

@@ -13,6 +13,8 @@ pub(super) const CONCURRENT_CALLS: usize = 8;
 pub(in crate::api) enum HandlerKind {
     Plain,
     OneSlot,
+    /// Has as many slots as there are nodes, and limits each node to one call.
+    SlotPerNode,
     ToCompletion,
 }
 
@@ -22,6 +24,7 @@ impl HandlerKind {
         Some(match call {
             FunctionCall::Serve => Self::Plain,
             FunctionCall::ServeOneSlot => Self::OneSlot,
+            FunctionCall::ServeSlotPerNode => Self::SlotPerNode,
             FunctionCall::ServeToCompletion => Self::ToCompletion,
             _ => return None,
         })

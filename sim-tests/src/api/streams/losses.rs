@@ -206,7 +206,11 @@ impl ObservedPair<'_> {
             let has_waited = message.is_certain
                 && message.method != SendMethod::TrySend
                 && !self.may_know_no_peer(message);
-            (is_awaited && has_waited) || subscribed <= message.queued()
+            let processes = [self.producer.process, self.consumer.process];
+            let is_isolated = |it| self.journal.is_isolated(it, message.queued());
+            let has_had_time =
+                subscribed <= message.queued() && !processes.into_iter().any(is_isolated);
+            (is_awaited && has_waited) || has_had_time
         })
     }
 
@@ -216,8 +220,12 @@ impl ObservedPair<'_> {
         let mut consumers = self.journal.streams.consumers.iter();
         let has_local_consumer = consumers
             .any(|it| it.process == self.producer.process && it.period.from < message.period.until);
-        self.consumer.period.from < process.started
-            && (process.node == 0 || self.journal.setup.uses_mdns)
+        let is_searching =
+            self.journal.setup.uses_mdns && message.period.from < process.started.plus(DISCOVERY);
+        (is_searching
+            || self
+                .journal
+                .is_isolated(self.producer.process, message.period.from))
             && (has_local_consumer || !self.producer.settings.needs_consumer)
     }
 
