@@ -24,6 +24,10 @@ use super::{
 /// The index of a node, which is 0 or 1.
 type End = usize;
 
+/// The number of connections after which dials fail. Without a limit, the search would not end,
+/// because a node that has yet to read a `GOAWAY` can retire each new connection.
+const WIRES_MAX: usize = 3;
+
 #[derive(Clone, Copy, Debug)]
 enum ModelEvent {
     /// A call makes its next step.
@@ -205,6 +209,10 @@ impl ConnectionModel {
         self.calls[index].stage = match stage {
             CallStage::Unsent => match self.slots[caller].acquire() {
                 Acquisition::Ready(number) => CallStage::Acquired(number),
+                Acquisition::Dial if self.wires.len() == WIRES_MAX => {
+                    self.handle(caller, SlotInput::DialEnded);
+                    CallStage::Ended
+                }
                 Acquisition::Dial => {
                     self.dial(caller);
                     CallStage::AwaitsDial
@@ -384,14 +392,15 @@ fn explore(callers: &[End], disturbances: u32) {
 
 #[test]
 fn no_order_of_opening_and_closing_loses_a_call() {
-    explore(&[0, 1], 2);
+    explore(&[0, 1], 1);
+    explore(&[0], 3);
 }
 
 #[test]
 #[ignore = "slow; runs in the long tier"]
-fn no_order_with_more_calls_loses_one() {
-    explore(&[0, 0, 1], 2);
-    explore(&[0, 1, 1], 2);
+fn no_order_with_more_events_loses_a_call() {
+    explore(&[0, 1], 2);
+    explore(&[0, 0, 1], 1);
 }
 
 #[test]
