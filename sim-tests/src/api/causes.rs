@@ -245,6 +245,7 @@ impl Journal {
             || is_searching
             || races
             || lacks_writer
+            || self.recovers_from_reader(period)
             || handle.is_some_and(is_mistyped)
         {
             return Ok(None);

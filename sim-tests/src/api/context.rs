@@ -223,6 +223,24 @@ impl Journal {
         covered > period.from && covered >= period.until
     }
 
+    /// Returns whether an in-memory group may be recovering in `period`, because its last writer
+    /// has left it to readers, which do not vote.
+    pub(super) fn recovers_from_reader(&self, period: Period) -> bool {
+        let has_only_readers = |at: Stamp| {
+            let reads = |it: &HandleRecord| {
+                it.role == HandleRole::Reader && it.period.overlaps(at.until(at))
+            };
+            !self.has_writer(at.until(at)) && self.handles.iter().any(reads)
+        };
+        let mut ends = self.writers().map(|writer| writer.period.until);
+        !self.setup.is_durable
+            && ends.any(|end| {
+                end != Stamp::NEVER
+                    && end.until(end).extended(FAILOVER).contains(period)
+                    && has_only_readers(end)
+            })
+    }
+
     /// Returns the nodes that had an online writer throughout `period`.
     pub(super) fn writer_nodes(&self, period: Period) -> BTreeSet<usize> {
         let writers = self

@@ -103,6 +103,9 @@ impl Journal {
         let earlier = call.period.from.minus(self.propagation());
         let excuse = self.excuse_outage(earlier.until(earlier));
         let excuse = excuse.or_else(|| self.excuse_failover(call.period));
+        // Neither of two conflicting generations can be deleted.
+        let conflict = self.excuse_split_brain(call.period);
+        let excuse = excuse.or(conflict.filter(|_| record.command == AdminCommand::Delete));
         excuse.map(Some).ok_or_else(|| {
             format!(
                 "a healthy member gives the wrong answer to an admin command: {:?}: {}",
