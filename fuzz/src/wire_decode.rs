@@ -34,11 +34,11 @@ use smalti_discovery::{
 };
 use smalti_messaging::datum::Raw;
 use smalti_messaging::streams::criteria::CriteriaIndex;
-use smalti_messaging::streams::lag::Report;
 use smalti_messaging::streams::segment::{
     DatumTooLarge, Header, Progress, Segment, SegmentWriter, marker, parse_marker,
 };
 use smalti_messaging::streams::sharing::{self, ChannelId};
+use smalti_messaging::streams::slow_consumers::ReadState;
 use smalti_messaging::streams::{
     ConsumerNumber, Criteria, Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
@@ -438,14 +438,10 @@ pub fn seeds() -> Vec<Seed> {
         "subscribe-from",
         &encode(&open).expect("the message can be encoded"),
     );
-    let report = sharing::Request::Report(ChannelId(3), Report::default());
+    let report = sharing::Request::Report(ChannelId(3), ReadState::Stopped);
     add(
         "subscribe-report",
         &encode(&report).expect("the message can be encoded"),
-    );
-    add(
-        "segment-probe",
-        &marker(0, &Marker::Probe)[FRAME_HEADER_LEN..],
     );
     let until = Marker::Until {
         end: 9,

@@ -50,7 +50,7 @@ pub struct Catalog {
     bytes: usize,
     fingerprints: CatalogFingerprints,
     /// Whether the node has bootstrap peers, and has not completed a sync yet.
-    awaits_sync: bool,
+    sync: SyncState,
 }
 
 /// A peer's catalog entry and the round-trip time (RTT) that this node has measured to the peer.
@@ -138,6 +138,19 @@ impl PartialEq for Record {
     }
 }
 
+/// The progress of a node towards its first catalog sync.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SyncState {
+    /// The node is dialling its bootstrap peers.
+    #[default]
+    Dialling,
+    /// The node has no bootstrap peer, or has failed to sync with each of them.
+    Isolated,
+    /// The node has completed a sync that it has started.
+    Synced,
+}
+
 impl Catalog {
     pub(super) fn new(local: PeerId, config: &Config) -> Self {
         Self {
@@ -146,21 +159,27 @@ impl Catalog {
             overdue_for: config
                 .purge_after
                 .saturating_sub(config.announce_interval_max()),
-            awaits_sync: config.bootstrap.iter().any(|peer| peer.id != Some(local)),
+            sync: if config.bootstrap.iter().any(|peer| peer.id != Some(local)) {
+                SyncState::Dialling
+            } else {
+                SyncState::Isolated
+            },
             ..Self::default()
         }
     }
 
-    /// Returns whether the node has synced with a peer since it started, or has no bootstrap peer.
+    /// Returns whether the node has synced with a peer since it started.
     #[doc(hidden)]
     #[must_use]
-    pub const fn is_synced(&self) -> bool {
-        !self.awaits_sync
+    pub const fn sync_state(&self) -> SyncState {
+        self.sync
     }
 
-    /// Records a completed sync, and returns whether it was awaited.
-    pub(super) fn record_sync(&mut self) -> bool {
-        std::mem::take(&mut self.awaits_sync)
+    /// Records that the node has reached at least `state`, and returns whether that is a change.
+    pub(super) fn advance_sync(&mut self, state: SyncState) -> bool {
+        let before = self.sync;
+        self.sync = before.max(state);
+        self.sync != before
     }
 
     /// Returns all visible peers except this node, in the order of [`iter`](Self::iter).

@@ -31,7 +31,7 @@ pub mod tickets;
 mod uptime;
 
 pub use bootstrap_peer::BootstrapPeer;
-pub use catalog::{Catalog, PeerInfo};
+pub use catalog::{Catalog, PeerInfo, SyncState};
 pub use config::{BOOTSTRAP_MAX, Config, ConfigBuilder, Many, One, OneOrMany};
 pub use entry::{
     ENTRY_BYTES_MAX, EXTENSIONS_MAX, EntryVersion, FUNCTIONS_EXTENSION, FUNCTIONS_MAX, GROUPS_MAX,

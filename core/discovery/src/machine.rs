@@ -9,6 +9,7 @@ use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::{Machine, mutant};
 
 use self::leaving::{FirstContacts, Leaving};
+use super::SyncState;
 use super::catalog::Catalog;
 use super::clock::ClockSkewDetector;
 use super::config::Config;
@@ -401,7 +402,7 @@ impl Discovery {
                 if is_up && summary != ctx.records.catalog().summary() {
                     self.sync_with(now, from);
                 } else if is_up {
-                    self.record_sync();
+                    self.advance_sync(SyncState::Synced);
                 }
             }
             Message::Disconnect => self.views.disconnect(&mut context!(self, now), &from),
@@ -500,8 +501,11 @@ impl Discovery {
         }
         let peer = ended.peer.id;
         // The peer of an incoming session may be another newcomer, which knows as little.
-        if ended.failure.is_none() && ended.is_outgoing {
-            self.record_sync();
+        if ended.is_outgoing {
+            self.advance_sync(match ended.failure {
+                None => SyncState::Synced,
+                Some(_) => SyncState::Isolated,
+            });
         }
         if let Some(request) = ended.request {
             let result = match ended.failure.clone() {
@@ -531,8 +535,8 @@ impl Discovery {
         }
     }
 
-    fn record_sync(&mut self) {
-        if self.records.record_sync() {
+    fn advance_sync(&mut self, state: SyncState) {
+        if self.records.advance_sync(state) {
             self.change(CatalogChange::Content);
         }
     }
@@ -657,6 +661,11 @@ impl Discovery {
 
     /// Flushes the work that the components have queued while handling one input.
     fn flush(&mut self, now: Instant) {
+        if self.records.catalog().sync_state() == SyncState::Dialling
+            && self.views.has_bootstrap_failed()
+        {
+            self.advance_sync(SyncState::Isolated);
+        }
         while let Some(change) = self.views.poll_change() {
             match change {
                 NeighbourChange::Up(peer) => {

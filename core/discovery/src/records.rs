@@ -119,8 +119,8 @@ impl Records {
     }
 
     /// See [`Catalog::record_sync`].
-    pub(super) fn record_sync(&mut self) -> bool {
-        self.catalog.record_sync()
+    pub(super) fn advance_sync(&mut self, state: crate::SyncState) -> bool {
+        self.catalog.advance_sync(state)
     }
 
     pub(super) fn set_wall(&mut self, now: Instant, wall: WallTime) {

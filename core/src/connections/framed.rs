@@ -125,16 +125,13 @@ pub(crate) async fn write_all(
     stream: &mut Box<dyn SendStream>,
     bytes: &mut Bytes,
 ) -> Result<(), StreamError> {
-    write_chunks(stream, std::slice::from_mut(bytes), |_| ()).await
+    write_chunks(stream, std::slice::from_mut(bytes)).await
 }
 
 /// Writes all of `chunks` without copying them, like [`write_all`].
-///
-/// Calls `on_progress` with the number of bytes each time the transport accepts some.
 pub(crate) async fn write_chunks(
     stream: &mut Box<dyn SendStream>,
     mut chunks: &mut [Bytes],
-    mut on_progress: impl FnMut(usize),
 ) -> Result<(), StreamError> {
     loop {
         let written = chunks.iter().take_while(|chunk| chunk.is_empty()).count();
@@ -142,6 +139,6 @@ pub(crate) async fn write_chunks(
         if chunks.is_empty() {
             return Ok(());
         }
-        on_progress(poll_fn(|cx| stream.poll_write(cx, chunks)).await?);
+        poll_fn(|cx| stream.poll_write(cx, chunks)).await?;
     }
 }

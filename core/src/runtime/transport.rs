@@ -98,15 +98,6 @@ pub trait Connection: Send + Sync + 'static {
     /// Returns the smoothed round-trip time of the path (RFC 9002, section 5.3).
     fn rtt(&self) -> Duration;
 
-    /// Returns how long a write may block even if the peer is reading.
-    ///
-    /// This is the time that the path needs, at its current rate, to transmit all data that the
-    /// connection buffers. The default is zero, which suits a transport that frees buffer space
-    /// with each acknowledged packet.
-    fn drain_time(&self) -> Duration {
-        Duration::ZERO
-    }
-
     /// Lifts the restrictions of [`Endpoint::require_admission`].
     fn admit(&self) {}
 

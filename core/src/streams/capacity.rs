@@ -12,9 +12,6 @@ pub(super) const SMALL_BATCH_COUNT: u64 = 16;
 /// The maximum size in bytes of a small message.
 pub(super) const SMALL_MESSAGE_LEN: usize = 1_024;
 
-/// The size in bytes by which the reads of a slow consumer can extend a producer's queue.
-const EXTENSION_LEN_MAX: usize = 2 << 20;
-
 /// The capacity of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
@@ -54,24 +51,6 @@ impl Capacity {
     pub(super) fn varied(self, variation: Variation) -> Self {
         let messages = variation.queue_len.filter(|_| self == Self::default());
         messages.map_or(self, Self::of)
-    }
-
-    /// Returns whether there is room for [`SMALL_BATCH_COUNT`] more messages of up to
-    /// [`SMALL_MESSAGE_LEN`] bytes.
-    pub(super) const fn has_room_for_small_batch(self, messages: u64, bytes: usize) -> bool {
-        !self.is_reached(
-            messages + SMALL_BATCH_COUNT,
-            bytes + SMALL_BATCH_COUNT as usize * SMALL_MESSAGE_LEN,
-        )
-    }
-
-    /// Returns the number of further messages by which a queue of this size may be extended.
-    pub(super) fn extension_max(self, messages: u64, bytes: usize) -> u64 {
-        let average = (bytes as u64 / messages.max(1)).max(1);
-        let capacity = self.messages.max(self.bytes as u64 / average);
-        capacity
-            .saturating_add(EXTENSION_LEN_MAX as u64 / average)
-            .saturating_sub(messages)
     }
 
     /// Returns whether a queue has reached the message limit.

@@ -147,7 +147,7 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub async fn recv_with_meta(&mut self) -> Option<(D, Meta)> {
-        poll_fn(|cx| self.poll_recv(cx, true)).await
+        poll_fn(|cx| self.poll_recv(cx)).await
     }
 
     /// Waits for at least one message, and appends up to `limit` available messages to `messages`.
@@ -175,7 +175,7 @@ impl<D: Datum> Consumer<D> {
         let limit = limit.min(RECV_BATCH_MAX);
         poll_fn(|cx| {
             while received < limit {
-                match self.poll_recv(cx, received == 0) {
+                match self.poll_recv(cx) {
                     Poll::Ready(Some((message, _))) => {
                         messages.push(message);
                         received += 1;
@@ -204,7 +204,7 @@ impl<D: Datum> Consumer<D> {
     /// # }
     /// ```
     pub fn try_recv(&mut self) -> Result<D, TryRecvError> {
-        match self.poll_recv(&Context::from_waker(Waker::noop()), true) {
+        match self.poll_recv(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some((message, _))) => Ok(message),
             Poll::Ready(None) => Err(TryRecvError::Closed(
                 self.stopped().unwrap_or(Stopped::ShutDown),
@@ -213,17 +213,14 @@ impl<D: Datum> Consumer<D> {
         }
     }
 
-    /// Polls for a message. `is_idle` is whether the application has no other message to process.
-    fn poll_recv(&mut self, cx: &Context<'_>, is_idle: bool) -> Poll<Option<(D, Meta)>> {
+    /// Polls for a message.
+    fn poll_recv(&mut self, cx: &Context<'_>) -> Poll<Option<(D, Meta)>> {
         loop {
             let Some(delivery) = &mut self.current else {
                 if self.failure.is_some() {
                     return Poll::Ready(None);
                 }
-                match self
-                    .inbox
-                    .poll_take(cx, || is_idle.then(|| self.runtime.now()))
-                {
+                match self.inbox.poll_take(cx) {
                     Poll::Ready(Some(delivery)) => self.current = Some(delivery),
                     Poll::Ready(None) => return Poll::Ready(None),
                     Poll::Pending => return Poll::Pending,
@@ -238,7 +235,7 @@ impl<D: Datum> Consumer<D> {
                 self.current = None;
                 continue;
             };
-            self.inbox.count_read(&delivery.from, 1);
+            self.inbox.count_read(1);
             let producer = delivery.from.peer;
             match delivery.from.decode(bytes) {
                 Ok(message) => {
@@ -398,7 +395,7 @@ impl<D: Datum> Stream for Consumer<D> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<D>> {
         self.get_mut()
-            .poll_recv(cx, true)
+            .poll_recv(cx)
             .map(|received| received.map(|(message, _)| message))
     }
 }

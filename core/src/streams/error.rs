@@ -16,7 +16,7 @@ pub enum TrySendError<D> {
     /// is subscribed.
     #[error("the producer is offline: not enough consumers are subscribed")]
     Offline(D),
-    /// The queue is full, because the slowest consumer has fallen behind, or because a fold has a
+    /// The queue is full, because the consumers have fallen behind, or because a fold has a
     /// backlog of 64 MiB.
     #[error("the queue is full")]
     Full(D),

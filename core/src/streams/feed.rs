@@ -159,8 +159,7 @@ impl ConsumerFeed {
         self.subscription = Some(from.clone());
         from.counters.add(segment.left().into(), segment.len());
         let mut delivery = Some(Delivery { segment, from });
-        let now = || self.tasks().runtime().now();
-        poll_fn(|cx| self.inbox.poll_push(cx, ATTEMPT, &mut delivery, now)).await;
+        poll_fn(|cx| self.inbox.poll_push(cx, ATTEMPT, &mut delivery)).await;
     }
 }
 

@@ -10,7 +10,6 @@ use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::{Duration, Instant};
 use smalti_messaging::streams::ProducerPosition;
 use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::history::Position;
@@ -56,10 +55,6 @@ struct ConsumerInboxState {
     messages: u64,
     bytes: usize,
     application: Option<Waker>,
-    /// The time since which the application has been waiting for a segment.
-    waiting_since: Option<Instant>,
-    /// The total duration of the application's earlier waits.
-    waited: Duration,
     /// The range of messages that each active subscription has enqueued.
     spans: BTreeMap<AttemptId, Span>,
     /// The readers that are waiting for capacity, in FIFO order. Without this order, a busy
@@ -141,28 +136,15 @@ impl ConsumerInbox {
 
     /// Records that the application has read `messages` messages of the subscription `from`.
     #[inline]
-    pub(super) fn count_read(&self, from: &Subscription, messages: u64) {
-        // Only the application writes the counters, so an atomic addition would be wasted.
-        for counter in [&self.read, &from.read] {
-            counter.store(
-                counter.load(Ordering::Relaxed) + messages,
-                Ordering::Relaxed,
-            );
-        }
+    pub(super) fn count_read(&self, messages: u64) {
+        // Only the application writes the counter, so an atomic addition would be wasted.
+        let read = self.read.load(Ordering::Relaxed) + messages;
+        self.read.store(read, Ordering::Relaxed);
     }
 
     /// Returns the number of messages that the application has read.
     pub(super) fn total_read(&self) -> u64 {
         self.read.load(Ordering::Relaxed)
-    }
-
-    /// Returns the total time for which the application has waited for segments.
-    pub(super) fn waited(&self, now: Instant) -> Duration {
-        let state = self.lock();
-        state.waited
-            + state
-                .waiting_since
-                .map_or(Duration::ZERO, |at| now.since(at))
     }
 
     /// Registers a subscription, so that it can push segments.
@@ -193,7 +175,6 @@ impl ConsumerInbox {
         cx: &Context<'_>,
         attempt: AttemptId,
         delivery: &mut Option<Delivery>,
-        now: impl FnOnce() -> Instant,
     ) -> Poll<()> {
         let mut state = self.lock();
         if state.closed || !state.spans.contains_key(&attempt) {
@@ -214,9 +195,6 @@ impl ConsumerInbox {
         state.messages += messages;
         state.bytes += delivery.cost();
         state.deliveries.push_back(delivery);
-        if let Some(since) = state.waiting_since.take() {
-            state.waited += now().since(since);
-        }
         let application = state.application.take();
         let served = state.leave(attempt);
         let next = state.next_reader(self.capacity);
@@ -227,20 +205,13 @@ impl ConsumerInbox {
     }
 
     /// Polls for the oldest segment. Returns `None` if the inbox is closed and empty.
-    ///
-    /// `now` returns `None` if the application has other messages to process, and does not wait.
-    pub(super) fn poll_take(
-        &self,
-        cx: &Context<'_>,
-        now: impl FnOnce() -> Option<Instant>,
-    ) -> Poll<Option<Delivery>> {
+    pub(super) fn poll_take(&self, cx: &Context<'_>) -> Poll<Option<Delivery>> {
         let mut state = self.lock();
         let Some(delivery) = state.deliveries.pop_front() else {
             if state.closed {
                 return Poll::Ready(None);
             }
             state.application = Some(cx.waker().clone());
-            state.waiting_since = state.waiting_since.or_else(now);
             return Poll::Pending;
         };
         state.messages -= u64::from(delivery.segment.left());
@@ -302,23 +273,19 @@ mod tests {
 
     fn push(inbox: &ConsumerInbox, mut delivery: Option<Delivery>) -> bool {
         let cx = Context::from_waker(Waker::noop());
-        inbox
-            .poll_push(&cx, ATTEMPT, &mut delivery, || Instant::ZERO)
-            .is_ready()
+        inbox.poll_push(&cx, ATTEMPT, &mut delivery).is_ready()
     }
 
     /// Tries to push one message for `attempt`, and returns whether that succeeded.
     fn push_as(inbox: &ConsumerInbox, attempt: AttemptId, waker: &Waker) -> bool {
         let mut delivery = delivery(0, 1);
         inbox
-            .poll_push(&Context::from_waker(waker), attempt, &mut delivery, || {
-                Instant::ZERO
-            })
+            .poll_push(&Context::from_waker(waker), attempt, &mut delivery)
             .is_ready()
     }
 
     fn take(inbox: &ConsumerInbox) -> Option<u64> {
-        match inbox.poll_take(&Context::from_waker(Waker::noop()), || None) {
+        match inbox.poll_take(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(delivery)) => Some(delivery.segment.next_sequence()),
             Poll::Ready(None) | Poll::Pending => None,
         }
@@ -405,6 +372,6 @@ mod tests {
         assert!(push(&inbox, delivery(1, 1)));
         assert_eq!(take(&inbox), Some(0));
         let cx = Context::from_waker(Waker::noop());
-        assert!(matches!(inbox.poll_take(&cx, || None), Poll::Ready(None)));
+        assert!(matches!(inbox.poll_take(&cx), Poll::Ready(None)));
     }
 }

@@ -7,15 +7,17 @@ use std::sync::{Arc, MutexGuard};
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::PeerAddr;
-use smalti_discovery::Catalog;
+use smalti_discovery::{Catalog, PeerEntry};
 use smalti_messaging::streams::interest::{
-    ConsumedStreams, ConsumerWait, Invitation, WAIT_MAX, WaitInput, WaitOutput, is_consumed,
+    ANSWER_TIMEOUT, ConsumedStreams, ConsumerWait, Invitation, InvitationFailure, KnownNodes,
+    WaitInput, WaitOutput, is_consumed,
 };
 use smalti_messaging::streams::sharing::Request;
 use smalti_messaging::streams::{ConsumerNumber, ProducerInstance};
 use tokio::sync::mpsc;
 
 use super::handle::{Streams, Subscriptions};
+use super::shared::ProducerCore;
 use super::subscription::Event;
 use crate::connections::LinkError;
 use crate::connections::link::Link;
@@ -93,7 +95,7 @@ impl Streams {
         let tasks = self.tasks();
         crate::select! {
             () = self.0.shutdown.cancelled() => {},
-            _ = tasks.timeout(WAIT_MAX, "answer an invitation", answering) => {},
+            _ = tasks.timeout(ANSWER_TIMEOUT, "answer an invitation", answering) => {},
         }
     }
 
@@ -101,12 +103,12 @@ impl Streams {
     async fn await_entry(&self, peer: PeerId, invitation: &Invitation) {
         let discovery = &self.0.discovery;
         let has_entry = |catalog: &Catalog| {
-            let entry = catalog.get(&peer);
+            let entry = catalog.get_signed(&peer);
             entry.is_some_and(|entry| entry.streams().contains_key(&invitation.stream))
         };
         let mut catalog = discovery.catalog_watch();
         let syncing = async {
-            // Gossip can take longer than the producer waits. It continues if the sync fails.
+            // Gossip would delay the producer's first message. It continues if the sync fails.
             let addresses = invitation.address.addresses.iter().copied();
             let _ = discovery.sync_with(PeerAddr::new(peer, addresses)).await;
             std::future::pending::<()>().await;
@@ -148,53 +150,93 @@ impl Streams {
         }
     }
 
-    /// Waits until the new run `instance` of a producer may send.
-    pub(super) async fn wait_for_consumers(self, stream: StreamId, instance: ProducerInstance) {
+    /// Waits until the new run `instance` of a producer may send. Returns the nodes that are
+    /// reachable, but whose consumers have not subscribed in time.
+    pub(super) async fn wait_for_consumers(
+        self,
+        core: Arc<ProducerCore>,
+        instance: ProducerInstance,
+    ) -> Vec<PeerId> {
         let tasks = self.tasks().child();
         let (inputs, queue) = mpsc::unbounded_channel();
         let invitation = Invitation {
-            stream,
+            stream: core.stream,
             instance,
             address: self.0.discovery.me().address(),
             tickets: self.0.discovery.ticket_version(),
         };
-        let watching = self.watch_consumers(stream, inputs.clone());
+        let mut unanswered = Vec::new();
         let driver = WaitDriver {
             streams: self.clone(),
             tasks: tasks.clone(),
             invitation: Arc::new(invitation),
-            inputs,
+            inputs: inputs.clone(),
+            unanswered: &mut unanswered,
             has_ended: false,
         };
-        let wait = ConsumerWait::new(tasks.runtime().now());
         crate::select! {
-            () = drive(&tasks, wait, driver, queue) => {},
-            () = watching => {},
+            () = drive(&tasks, ConsumerWait::default(), driver, queue) => {},
+            () = self.watch_consumers(core.stream, &inputs) => {},
+            () = self.watch_subscribers(&core, &inputs) => {},
         }
+        unanswered
     }
 
     /// Reports the nodes that consume `stream`, and the suspected nodes, until the node stops.
-    async fn watch_consumers(&self, stream: StreamId, inputs: mpsc::UnboundedSender<WaitInput>) {
+    async fn watch_consumers(&self, stream: StreamId, inputs: &mpsc::UnboundedSender<WaitInput>) {
         let connections = &self.0.connections;
         let mut watch = self.0.discovery.catalog_watch();
         let mut suspects = connections.liveness().subscribe();
         loop {
             let now = self.tasks().runtime().now();
             let catalog = watch.current();
+            let is_live = |entry: &&PeerEntry| !connections.is_stale(&catalog, now, entry.id());
             let listed = catalog.peers().filter(|entry| is_consumed(entry, &stream));
-            let listed = listed.map(|entry| *entry.id());
-            let running = listed.filter(|peer| !connections.is_stale(&catalog, now, peer));
-            // The consumers of this node do not have to be listed.
-            let nodes = running.chain([self.0.discovery.local_id()]).collect();
-            let is_synced = catalog.is_synced();
+            let listed = Vec::from_iter(listed.filter(is_live).map(|entry| *entry.id()));
+            let any_peer = || catalog.peers().find(is_live).map(|entry| *entry.id());
+            let known = KnownNodes {
+                any_peer: listed.first().copied().or_else(any_peer),
+                // The consumers of this node do not have to be listed.
+                consumers: listed
+                    .into_iter()
+                    .chain([self.0.discovery.local_id()])
+                    .collect(),
+                sync: catalog.sync_state(),
+            };
             // The receiver lives as long as this future.
             let _ = inputs.send(WaitInput::Suspects(suspects.borrow_and_update().clone()));
-            let _ = inputs.send(WaitInput::Catalog { nodes, is_synced });
+            let _ = inputs.send(WaitInput::Catalog(known));
             let has_changed = crate::select! {
                 changed = watch.changed() => changed.is_ok(),
                 changed = suspects.changed() => changed.is_ok(),
             };
             if !has_changed {
+                return;
+            }
+        }
+    }
+
+    /// Reports the first subscriber on another node, and that the producer is online.
+    async fn watch_subscribers(
+        &self,
+        core: &ProducerCore,
+        inputs: &mpsc::UnboundedSender<WaitInput>,
+    ) {
+        let local = self.0.discovery.local_id();
+        let mut tables = core.table.subscribe();
+        loop {
+            let table = tables.borrow_and_update().clone();
+            let subscriber = table.peers().find(|peer| *peer != local);
+            let online = table.is_online().then_some(WaitInput::Online);
+            for input in subscriber
+                .map(WaitInput::Subscribed)
+                .into_iter()
+                .chain(online)
+            {
+                // The receiver lives as long as this future.
+                let _ = inputs.send(input);
+            }
+            if tables.changed().await.is_err() {
                 return;
             }
         }
@@ -213,16 +255,17 @@ impl Streams {
     }
 }
 
-struct WaitDriver {
+struct WaitDriver<'a> {
     streams: Streams,
     /// The tasks of the invitations.
     tasks: Tasks,
     invitation: Arc<Invitation>,
     inputs: mpsc::UnboundedSender<WaitInput>,
+    unanswered: &'a mut Vec<PeerId>,
     has_ended: bool,
 }
 
-impl MachineHost for WaitDriver {
+impl MachineHost for WaitDriver<'_> {
     type Machine = ConsumerWait;
     type Event = WaitInput;
 
@@ -231,20 +274,37 @@ impl MachineHost for WaitDriver {
     }
 
     fn carry_out(&mut self, output: WaitOutput) {
-        let WaitOutput::Invite(peer) = output else {
-            self.has_ended = true;
-            return;
-        };
         let streams = self.streams.clone();
-        let invitation = self.invitation.clone();
         let inputs = self.inputs.clone();
-        self.tasks.spawn("invite consumers", async move {
-            // Sending fails only if the wait has ended.
-            let _ = inputs.send(match streams.invite(peer, &invitation).await {
-                Ok(()) => WaitInput::Answered(peer),
-                Err(_) => WaitInput::Failed(peer),
-            });
-        });
+        // Sending an input fails only if the wait has ended.
+        match output {
+            WaitOutput::Sync(peer) => self.tasks.spawn("sync for a new producer", async move {
+                if streams.0.discovery.sync_with(peer).await.is_err() {
+                    let _ = inputs.send(WaitInput::SyncFailed);
+                }
+            }),
+            WaitOutput::Invite(peer) => {
+                let invitation = self.invitation.clone();
+                self.tasks.spawn("invite consumers", async move {
+                    let _ = inputs.send(match streams.invite(peer, &invitation).await {
+                        Ok(()) => WaitInput::Answered(peer),
+                        Err(_) => WaitInput::Failed(peer),
+                    });
+                });
+            }
+            WaitOutput::Skipped(peer, reason) => {
+                if reason == InvitationFailure::TimedOut {
+                    self.unanswered.push(peer);
+                }
+                tracing::warn!(
+                    stream = %self.invitation.stream.label(),
+                    peer = %peer.short(),
+                    %reason,
+                    "a new producer no longer waits for the consumers of a node"
+                );
+            }
+            WaitOutput::Ended => self.has_ended = true,
+        }
     }
 
     fn end_turn(&mut self, _: &ConsumerWait) -> ControlFlow<()> {
@@ -256,7 +316,7 @@ impl MachineHost for WaitDriver {
     }
 }
 
-impl Drop for WaitDriver {
+impl Drop for WaitDriver<'_> {
     fn drop(&mut self) {
         self.tasks.cancel();
     }

@@ -37,9 +37,11 @@
 //!   it is disconnected are lost, unless the producer's history still retains them.
 //! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`]. They include
 //!   messages that the consumer [cannot decode](ConsumerEvent::Undecodable), which it skips.
-//! - **Backpressure:** all queues are bounded, so sending waits for the slowest consumer. By
-//!   default, a consumer that [holds back another one](ProducerBuilder::disconnect_lagging) or
-//!   reads nothing for 10 s is disconnected, or served from the history if there is one.
+//! - **Backpressure:** all queues are bounded, so sending waits for the fastest consumer. By
+//!   default, a consumer that [falls 64 MiB behind](ProducerBuilder::disconnect_lagging) or reads
+//!   nothing for 10 s is disconnected, or served from the history if there is one.
+//! - **Acknowledged end:** closing a producer succeeds only if every ordinary consumer has received
+//!   all messages since it subscribed, or has unsubscribed.
 
 // A message is encoded once into its producer's fan-out queue. One writer task per consumer passes
 // the message to the subscription that the consumers of a node share. On that node, one reader task

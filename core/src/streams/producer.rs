@@ -18,6 +18,7 @@ use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::HistoryLimits;
 use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
+use smalti_messaging::streams::slow_consumers::{QUEUE_LIMIT, RuleConfig};
 use tokio::sync::broadcast;
 
 use super::capacity::Capacity;
@@ -27,7 +28,7 @@ use super::fanout::PushError;
 use super::folding::{Fold, Folding};
 use super::handle::{Admission, RegisteredProducer, Streams, name};
 use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
-use super::subscription_table::Stats;
+use super::subscription_table::{Stats, SubscriptionTable};
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
 use crate::discovery::{PeerCondition, PeerPredicate};
@@ -55,9 +56,9 @@ const SEND_BATCH_LEN: usize = 256;
 /// are transmitted automatically, so flushing has no effect.
 ///
 /// When the last handle is dropped or closed, the stream is no longer announced, and a new producer
-/// of the stream can be built immediately. `SinkExt::close` waits while the consumers make
-/// progress, and fails if it discards messages. After a drop, consumers have 5 s to receive the
-/// queued messages.
+/// of the stream can be built immediately. `SinkExt::close` waits for the acknowledgements of the
+/// consumers, and fails if one of them may have missed a message. After a drop, consumers have 5 s
+/// to receive the queued messages.
 ///
 /// # Cancel safety
 /// If the future of `SinkExt::close` is dropped after its first poll, the handle is closed and the
@@ -105,8 +106,9 @@ impl<D: Datum> Producer<D> {
     /// The method returns once the message is queued, which does not mean that a consumer has
     /// received it. Several tasks can send through one handle concurrently.
     ///
-    /// A new producer with the default [condition](ProducerBuilder::online_when) first waits for up
-    /// to 2 s until the consumers that its node knows have subscribed.
+    /// A new producer without a history first waits until the consumers that its node knows have
+    /// subscribed. It does not wait for a node that is unreachable, or that has not answered after
+    /// 10 s. A call that has waited for 10 s logs a warning with the reason.
     ///
     /// # Errors
     /// Fails if the producer is closed, or if the message cannot be encoded or
@@ -132,7 +134,7 @@ impl<D: Datum> Producer<D> {
         if matches!(pushed, Err(PushError::Offline | PushError::Full)) {
             // A handle stores one waker, so each waiting call uses its own clone.
             let waiter = self.clone();
-            let room = poll_fn(|cx| self.core.fanout.poll_room(cx, waiter.sender)).await;
+            let room = poll_fn(|cx| waiter.poll_room(cx)).await;
             pushed = room.and_then(|()| self.push(&message, true));
         }
         self.count_sends(true, 1);
@@ -217,12 +219,20 @@ impl<D: Datum> Producer<D> {
         ready!(self.poll_turn(cx))?;
         let core = &self.core;
         let wall = || TimeSource::wall(&*core.runtime);
-        let sent = core.fanout.poll_push_many(cx, sender, messages, wall);
+        let sent = core
+            .fanout
+            .poll_push_many(cx, sender, messages, wall, || core.runtime.now());
         self.count_sends(sent.is_ready(), SEND_BATCH_LEN as u32);
         if matches!(sent, Poll::Ready(Ok(()))) {
             observer::report(observer::Event::Sent(self.core.stream));
         }
         sent.map_err(|error| send_error(error, || self.close_reason()))
+    }
+
+    fn poll_room(&self, cx: &Context<'_>) -> Poll<Result<(), PushError>> {
+        let core = &self.core;
+        core.fanout
+            .poll_room(cx, self.sender, || core.runtime.now())
     }
 
     fn push(&self, message: &D, force: bool) -> Result<(), PushError> {
@@ -239,6 +249,7 @@ impl<D> Producer<D> {
     fn end_closing(&mut self) {
         if std::mem::take(&mut self.is_closing) {
             self.core.closing.fetch_sub(1, Ordering::Release);
+            self.core.fanout.worker.notify_one();
         }
     }
 
@@ -324,7 +335,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
 
     fn poll_ready(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
-        let room = self.core.fanout.poll_room(cx, self.sender);
+        let room = self.poll_room(cx);
         self.count_sends(room.is_ready(), 1);
         room.map_err(|error| send_error(error, || self.close_reason()))
     }
@@ -343,18 +354,19 @@ impl<D: Datum> Sink<D> for Producer<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Closes this handle, and waits until all sent messages have left the queue. Other handles can
-    /// still send.
+    /// Closes this handle. Closing the last handle ends the producer, and waits until every
+    /// ordinary consumer has all messages in its buffer.
     ///
-    /// Closing the last handle ends the producer, and waits until the consumers' buffers have all
-    /// messages. The wait lasts as long as the consumers make progress, and does not include
-    /// best-effort consumers. If other handles exist, a lagging consumer delays this call until it
-    /// is disconnected.
+    /// The wait has no timeout while the consumers read. It ends for a consumer that unsubscribes,
+    /// loses its connection, or has [stopped](ProducerBuilder::disconnect_lagging). If other
+    /// handles exist, the call only waits until the messages have left the queue, and succeeds.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::TimedOut`] if messages were discarded, because a consumer has read
-    /// nothing for 10 s or the node has shut down. The error contains an upper bound of their
-    /// number. A consumer that is dropped or loses its connection causes no error.
+    /// Returns [`ErrorKind::Unavailable`] if an ordinary consumer may have missed a message since
+    /// the producer was built. The error names that consumer's node and the cause, such as a lost
+    /// connection or a disconnection. The other consumers have been drained nevertheless. A loss
+    /// that a history has repaired does not count. The call can fail although all messages have
+    /// arrived, because an acknowledgement can be lost.
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.handle.is_some() {
             // The worker must see this count as soon as the last handle is gone.
@@ -363,21 +375,18 @@ impl<D: Datum> Sink<D> for Producer<D> {
             self.handle = None;
         }
         let core = &self.core;
+        let mut result = Ok(());
         if core.retire.is_cancelled() || core.fanout.poll_taken(cx, self.sender).is_pending() {
-            ready!(core.fanout.poll_drained(cx, self.sender));
+            result = ready!(core.fanout.poll_result(cx, self.sender));
         }
         self.end_closing();
-        Poll::Ready(match self.core.discarded.load(Ordering::Acquire) {
-            0 => Ok(()),
-            discarded => Err(Error::new(
-                ErrorKind::TimedOut,
-                format!(
-                    "discarded up to {discarded} messages of stream {}, because a consumer did not \
-                     read them in time",
-                    self.core.stream.label()
-                ),
-            )),
-        })
+        Poll::Ready(result.map_err(|loss| {
+            let stream = self.core.stream.label();
+            Error::new(
+                ErrorKind::Unavailable,
+                format!("stream {stream} has ended, but {loss}"),
+            )
+        }))
     }
 }
 
@@ -439,6 +448,7 @@ impl<D> fmt::Debug for ProducerBuilder<D> {
 struct ProducerSettings<D> {
     stream: Option<StreamId>,
     capacity: Capacity,
+    queue_limit: usize,
     predicates: Vec<PeerPredicate>,
     validators: Validators,
     /// The configured condition. The default depends on whether there is a history.
@@ -455,6 +465,7 @@ impl<D: Datum> ProducerBuilder<D> {
         let settings = ProducerSettings {
             stream: None,
             capacity: Capacity::default(),
+            queue_limit: QUEUE_LIMIT,
             predicates: Vec::new(),
             validators: Validators::default(),
             online_when: None,
@@ -551,8 +562,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// Limits the bytes per second that are sent to each consumer. By default, there is no limit.
     ///
     /// Bursts of up to 50 ms at the full rate are allowed. Once the queue is full, the limit also
-    /// applies backpressure to senders. A consumer that is delayed only by this limit is not
-    /// considered to be lagging.
+    /// applies backpressure to senders.
     pub const fn with_max_egress(mut self, bytes_per_second: u64) -> Self {
         self.settings.max_egress = Some(bytes_per_second);
         self
@@ -588,27 +598,50 @@ impl<D: Datum> ProducerBuilder<D> {
         self
     }
 
-    /// Sets the maximum number of messages that are queued for the slowest consumer.
+    /// Sets the size of each consumer's buffer at the producer, in messages.
     ///
-    /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
-    /// queue is full at 64 MiB. While a slow consumer reads, the queue can exceed this setting by
-    /// 2 MiB, so that messages flow evenly.
+    /// Sending waits while the buffers of all ordinary consumers are full. The default is 1,024
+    /// messages or 1 MiB, whichever is larger. Regardless of this setting, a buffer is full at a
+    /// quarter of the [queue limit](Self::with_queue_limit).
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self
     }
 
-    /// Sets whether a consumer that holds back another one is disconnected. The default is `true`.
+    /// Limits the bytes that are queued for all consumers together. The default is 64 MiB.
     ///
-    /// A consumer is disconnected if the producer has waited for it for 1 s within 2 s, while
-    /// another consumer that received messages in that time had nothing to read. It is also
-    /// disconnected if the producer is waiting and the consumer's application has read nothing for
-    /// 10 s. In all other cases, sending waits.
+    /// The limit determines how far a consumer can fall behind the fastest one before it is
+    /// [disconnected](Self::disconnect_lagging). Consumers with equal criteria share their queued
+    /// messages. Each batch of messages counts 128 bytes extra, and the queues can exceed the limit
+    /// by one message for each waiting sender. Zero is treated as one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
+    /// // A consumer of fresh prices is disconnected instead of reading old ones.
+    /// let prices = network.streams().producer::<u64>().with_queue_limit(4 << 20).build()?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn with_queue_limit(mut self, bytes: usize) -> Self {
+        self.settings.queue_limit = bytes;
+        self
+    }
+
+    /// Sets whether a slow consumer is disconnected. The default is `true`.
+    ///
+    /// Sending then waits only for the fastest consumer. At the
+    /// [queue limit](Self::with_queue_limit), the consumer that is furthest behind is disconnected
+    /// if another one has already received later messages and has nothing queued. Otherwise,
+    /// sending waits.
+    ///
+    /// A consumer has *stopped* if its buffer is full and its application has read nothing for
+    /// 10 s. It is disconnected once its buffer at the producer is full too, unless all consumers
+    /// have stopped and the producer would be offline without them. `close` does not wait for it.
     ///
     /// The consumer receives the reason [`TooSlow`](super::UnsubscribeReason::TooSlow). If the
     /// producer has a [history](Self::with_history), the consumer catches up from the history
-    /// instead of being disconnected. With `false`, a slow consumer can block the producer
-    /// indefinitely.
+    /// instead of being disconnected. With `false`, sending and `close` wait for the slowest
+    /// ordinary consumer, which can block the producer indefinitely.
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self
@@ -648,7 +681,6 @@ impl<D: Datum> ProducerBuilder<D> {
             bytes: retention.bytes.unwrap_or(default.bytes),
             ..default
         });
-        self.settings.config.has_history = true;
         self
     }
 
@@ -679,7 +711,6 @@ impl<D: Datum> ProducerBuilder<D> {
     /// ```
     pub fn with_fold<S: Fold<D>>(mut self) -> Self {
         self.settings.folding = Some(Folding::new::<D, S>());
-        self.settings.config.has_history = true;
         self
     }
 
@@ -690,8 +721,8 @@ impl<D: Datum> ProducerBuilder<D> {
     /// the condition requires a minimum of zero consumers, messages are accepted even if no
     /// consumer receives them. Best-effort consumers do not count.
     ///
-    /// If this method is not called and there is no history or fold, sending also waits once, for
-    /// up to 2 s after the producer's creation, until all known consumers have subscribed.
+    /// Without a history or a fold, sending also waits once until all known consumers have
+    /// subscribed, regardless of the condition.
     ///
     /// # Examples
     /// ```no_run
@@ -861,15 +892,20 @@ impl Streams {
         }
         // With a history, no consumer is required, because late consumers can replay it.
         let minimum = usize::from(history.is_none());
-        let online_when = settings.online_when;
-        let invites = online_when.is_none() && history.is_none();
+        let invites = history.is_none();
         let online_when =
-            online_when.unwrap_or_else(|| PeerCondition::default().minimum_of(minimum));
+            (settings.online_when).unwrap_or_else(|| PeerCondition::default().minimum_of(minimum));
+        let rule = RuleConfig {
+            limit: settings.queue_limit,
+            disconnect_lagging: settings.config.disconnect_lagging,
+            needs_consumer: !online_when.is_met(&SubscriptionTable::default()),
+        };
         let (app_events, _) = broadcast::channel(BACKLOG);
         let core = self.core(
             stream,
             &ProducerCoreConfig {
                 capacity: settings.capacity.varied(self.0.tasks.runtime().variation()),
+                rule,
                 max_egress: settings.max_egress,
                 collects_undelivered: settings.undelivered.is_some(),
                 history,
@@ -948,6 +984,7 @@ impl Streams {
     fn ended_producer<D: Datum>(&self, reason: Stopped) -> Producer<D> {
         let empty_config = ProducerCoreConfig {
             capacity: Capacity::of(0),
+            rule: RuleConfig::default(),
             max_egress: None,
             collects_undelivered: false,
             history: None,
@@ -958,6 +995,7 @@ impl Streams {
         let (ended, _) = broadcast::channel(1);
         let core = self.core(D::stream_id(), &empty_config, ended.downgrade());
         core.fanout.close();
+        core.fanout.set_result(Ok(()));
         core.table.end(reason);
         Producer::new(ProducerGuard::new(core, &self.0.tasks))
     }

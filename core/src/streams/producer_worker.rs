@@ -10,21 +10,22 @@ use smalti_base::id::{PeerId, UniqueId};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::lag::Observation;
+use smalti_messaging::streams::losses::{Loss, LossCause, SubscriptionStart};
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
 use smalti_messaging::streams::{ProducerInstance, is_closing};
 use tokio::sync::{broadcast, mpsc};
-use tokio_util::sync::CancellationToken;
 
+use super::fanout::QueueStatus;
 use super::handle::Streams;
 use super::request::{Event, SubscriptionRequest};
 use super::shared::{ProducerCore, stop_reason};
+use super::shared_sender::SendChannel;
 use super::subscription_table::{
     SubscriptionCounters, SubscriptionKey, SubscriptionRow, SubscriptionState, SubscriptionTable,
     entry,
 };
-use super::writer::{AcceptedSubscription, WriterControl, serve, wait};
+use super::writer::{AcceptedSubscription, serve, wait};
 use crate::discovery::PeerCondition;
 use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
@@ -39,6 +40,9 @@ const EVENTS_MAX: usize = 256;
 /// The time for which the messages must lack a field before a warning is logged. Some fields exist
 /// only in some messages, such as those of an enum's variants.
 const FIELD_CHECK_TIME: Duration = Duration::from_secs(2);
+
+/// The time for which a sender waits before a warning is logged.
+const SEND_WARNING_TIME: Duration = Duration::from_secs(10);
 
 /// The parameters of a producer's worker.
 pub(super) struct ProducerWorkerParams {
@@ -80,7 +84,7 @@ pub(super) fn start(
         watch(
             core.clone(),
             discovery.catalog_watch_for(&predicates),
-            streams.0.abort.clone(),
+            streams.clone(),
             events.clone(),
         ),
     );
@@ -99,13 +103,13 @@ pub(super) fn start(
     if let Some(instance) = invites_as {
         table.awaits_answer = true;
         core.fanout.hold_senders();
-        let waiting = streams.clone().wait_for_consumers(core.stream, instance);
+        let waiting = streams.clone().wait_for_consumers(core.clone(), instance);
         let waiting = core.retire.clone().run_until_cancelled_owned(waiting);
         let events = events.clone();
         tasks.spawn("wait for consumers", async move {
-            if waiting.await.is_some() {
+            if let Some(unanswered) = waiting.await {
                 // Sending fails only if the producer has ended.
-                let _ = events.send(Event::ConsumersAnswered).await;
+                let _ = events.send(Event::ConsumersAnswered(unanswered)).await;
             }
         });
     }
@@ -132,6 +136,7 @@ pub(super) fn start(
         table,
         table_changed: true,
         follow_ups: VecDeque::new(),
+        result: None,
         draining: false,
         ended: false,
     };
@@ -142,32 +147,60 @@ pub(super) fn start(
     (events, running)
 }
 
-/// Forwards catalog changes, full-queue notifications and the close signals to the worker.
+/// Forwards catalog changes, the notices of the queue and the close signals to the worker.
 async fn watch(
     core: Arc<ProducerCore>,
     mut catalog: CatalogWatch,
-    abort: CancellationToken,
+    streams: Streams,
     events: mpsc::Sender<Event>,
 ) {
-    let mut checking = std::pin::pin!(check_fields(&core));
-    loop {
-        let event = crate::select! {
-            () = core.retire.cancelled() => Event::Retire,
-            () = core.fanout.full.notified() => Event::QueueFull,
-            never = checking.as_mut() => match never {},
-            changed = catalog.changed() => match changed {
-                Ok(catalog) => Event::Catalog(catalog),
-                Err(_) => Event::Retire,
-            },
-        };
-        let is_last = matches!(event, Event::Retire);
-        if events.send(event).await.is_err() || is_last {
-            break;
+    let serving = async {
+        while let Ok(catalog) = catalog.changed().await {
+            // Sending fails only if the producer has ended.
+            let _ = events.send(Event::Catalog(catalog)).await;
         }
-    }
+    };
+    let stages = async {
+        crate::select! {
+            () = core.retire.cancelled() => {},
+            () = serving => {},
+            never = check_fields(&core) => match never {},
+            never = check_waits(&core, &events) => match never {},
+        }
+        let _ = events.send(Event::Retire).await;
+        streams.0.shutdown.cancelled().await;
+        let _ = events.send(Event::Review).await;
+        streams.0.abort.cancelled().await;
+        let _ = events.send(Event::Abort).await;
+    };
+    let reviewing = async {
+        loop {
+            core.fanout.worker.notified().await;
+            let _ = events.send(Event::Review).await;
+        }
+    };
     crate::select! {
         () = events.closed() => {},
-        () = abort.cancelled() => drop(events.send(Event::Abort).await),
+        () = stages => {},
+        () = reviewing => {},
+    }
+}
+
+/// Reports each wait of the senders that lasts too long.
+async fn check_waits(
+    core: &ProducerCore,
+    events: &mpsc::Sender<Event>,
+) -> std::convert::Infallible {
+    let mut known = None;
+    loop {
+        let wait = poll_fn(|cx| core.fanout.poll_wait(cx, known)).await;
+        known = Some(wait);
+        let until = wait.since + SEND_WARNING_TIME;
+        core.runtime.sleep_until(until, "check senders").await;
+        if let Some(status) = core.fanout.reason_for(wait) {
+            // Sending fails only if the producer has ended.
+            let _ = events.send(Event::SendWaits(status)).await;
+        }
     }
 }
 
@@ -193,8 +226,8 @@ async fn check_fields(core: &ProducerCore) -> std::convert::Infallible {
 struct ActiveSubscription {
     peer: PeerId,
     is_best_effort: bool,
-    control: Arc<WriterControl>,
-    counters: Arc<SubscriptionCounters>,
+    is_view: bool,
+    channel: Arc<SendChannel>,
 }
 
 /// The result of starting a subscription in the history.
@@ -231,6 +264,8 @@ struct ProducerWorker {
     table: SubscriptionTable,
     table_changed: bool,
     follow_ups: VecDeque<Input>,
+    /// The result of `close`, which is reported at the end of the turn.
+    result: Option<Result<(), Loss>>,
     draining: bool,
     ended: bool,
 }
@@ -254,12 +289,13 @@ impl MachineHost for ProducerWorker {
                 self.requests.insert(id, request);
                 Some(input)
             }
-            Event::Ended(id) => {
-                self.requests.remove(&id);
-                self.waiting.remove(&id);
-                self.live.remove(&id);
-                self.leaving.push(id);
-                Some(Input::Ended(id))
+            Event::Ended(id) => self.end(id, Input::Ended(id)),
+            Event::Lost(id) => self.end(id, Input::Lost(id)),
+            Event::Reported(id, report) => {
+                // A late report must not outlive its subscription.
+                self.live.get(&id)?;
+                self.core.fanout.record_report(id, report);
+                Some(Input::Reported(id, report))
             }
             Event::Leave(id) => Some(Input::Leave(id)),
             Event::Catalog(catalog) => {
@@ -272,14 +308,29 @@ impl MachineHost for ProducerWorker {
                 Some(self.evaluate_consumers(|peer| touched.contains(peer)))
             }
             Event::TicketsChanged => Some(self.evaluate_consumers(|_| true)),
-            Event::QueueFull => Some(Input::QueueFull),
-            Event::ConsumersAnswered => {
+            Event::Review => {
+                self.review();
+                self.follow_ups.pop_front()
+            }
+            Event::SendWaits(status) => {
+                self.warn_of_wait(status);
+                None
+            }
+            Event::ConsumersAnswered(unanswered) => {
+                self.follow_ups
+                    .extend(unanswered.into_iter().map(Input::Unanswered));
                 self.table.awaits_answer = false;
                 self.table_changed = true;
                 self.core.fanout.release_senders();
-                None
+                self.follow_ups.pop_front()
             }
-            Event::Retire => Some(Input::Retire),
+            Event::Retire => {
+                // The queue evicts no consumer once it is closed, so no notice is left behind.
+                self.core.fanout.close();
+                self.review();
+                self.follow_ups.push_back(Input::Retire);
+                self.follow_ups.pop_front()
+            }
             Event::Abort => Some(Input::Abort),
         }
     }
@@ -297,13 +348,6 @@ impl MachineHost for ProducerWorker {
                     self.finishing.push(id);
                 }
             }
-            Output::SwitchToHistory(id) => {
-                tracing::debug!(
-                    stream = %self.core.stream.short(),
-                    "serving a lagging consumer from the history"
-                );
-                self.core.fanout.switch_to_history(id);
-            }
             Output::Refuse { id, refusal } => {
                 if let Some(request) = self.requests.remove(&id) {
                     request.channel.refuse(refusal);
@@ -315,39 +359,21 @@ impl MachineHost for ProducerWorker {
                     request.channel.end(code);
                 }
                 if let Some(live) = self.live.remove(&id) {
-                    if code == CloseCode::STREAM_TOO_SLOW {
-                        self.report_drop(id, &live);
+                    if code == CloseCode::STREAM_TOO_SLOW && !live.is_best_effort && !self.draining
+                    {
+                        self.warn_of_eviction(live.peer);
                     }
-                    live.control.channel.end(code);
+                    live.channel.end(code);
                 }
                 self.waiting.remove(&id);
                 self.leaving.push(id);
             }
-            Output::Examine => {
-                let live = if self.draining {
-                    self.awaited_by_close()
-                } else {
-                    self.core.fanout.examine()
-                };
-                let observations = live.map(|live| self.observe(&live));
-                self.follow_ups.push_back(Input::Examined(observations));
-            }
-            Output::Probe(id) => {
-                if let Some(live) = self.live.get(&id).filter(|it| !it.control.is_throttled()) {
-                    live.control.channel.probe();
-                }
-            }
-            Output::Extend(id, messages) => self.core.fanout.extend(id, messages),
             Output::Drain => {
                 self.draining = true;
                 self.table_changed = true;
                 self.streams.retired(self.core.stream, self.generation);
-                self.core.fanout.close();
-                let is_awaited = self.awaited_by_close().is_some();
-                if is_awaited {
-                    self.follow_ups.push_back(Input::Closing);
-                }
             }
+            Output::Closed(result) => self.result = Some(result),
             Output::Ended => self.ended = true,
             Output::Event(event) => {
                 if let machine::Event::Unsubscribed { id, peer, .. } = &event {
@@ -389,6 +415,9 @@ impl MachineHost for ProducerWorker {
         for id in self.leaving.drain(..) {
             self.core.fanout.unsubscribe(id);
         }
+        if let Some(result) = self.result.take() {
+            self.report(result);
+        }
         if self.ended {
             ControlFlow::Break(())
         } else {
@@ -398,81 +427,74 @@ impl MachineHost for ProducerWorker {
 }
 
 impl ProducerWorker {
-    /// Returns the subscriptions that block a call of `close`, or `None` if no such call waits.
-    fn awaited_by_close(&self) -> Option<Vec<(SubscriptionId, bool)>> {
-        let is_closing = self.core.closing.load(Ordering::Acquire) > 0;
-        let awaited = self.live.iter().filter(|(_, live)| !live.is_best_effort);
-        let awaited = Vec::from_iter(awaited.map(|(id, _)| (*id, true)));
-        (is_closing && !awaited.is_empty() && !self.streams.0.shutdown.is_cancelled())
-            .then_some(awaited)
-    }
-
-    /// Reports the messages that a consumer loses because the producer no longer waits for it.
-    fn report_drop(&self, id: SubscriptionId, live: &ActiveSubscription) {
-        if live.is_best_effort {
-            return;
-        }
-        let stream = self.core.stream.label();
-        let peer = live.peer.short();
-        if !self.draining {
-            warn_limited!(
-                self.tasks,
-                %stream,
-                %peer,
-                "disconnected a slow consumer, which misses messages; use `with_history`, \
-                 `with_buffer_size` or `disconnect_lagging(false)`, or make the faster consumers \
-                 `best_effort`"
-            );
-            return;
-        }
-        // The transport may discard the messages that it has accepted, so only read ones are safe.
-        let channel = live.control.channel.state();
-        let read = channel.map_or(0, |channel| channel.report.read);
-        let messages = live.counters.messages().saturating_sub(read) + self.core.fanout.backlog(id);
-        self.core.discarded.fetch_max(messages, Ordering::Release);
-        if messages > 0 {
-            warn_limited!(
-                self.tasks,
-                %stream,
-                %peer,
-                messages,
-                "the producer has ended before a consumer read its last messages; await `close` to \
-                 wait for slow consumers"
-            );
-        }
-    }
-
-    /// Returns the state of the subscriptions that [`Fanout::examine`] has listed.
-    ///
-    /// [`Fanout::examine`]: super::fanout::Fanout::examine
-    fn observe(&self, live: &[(SubscriptionId, bool)]) -> Vec<Observation> {
-        let live = live.iter().filter_map(|&(id, is_blocking)| {
-            let active = self.live.get(&id)?;
-            Some((id, is_blocking, active, active.control.channel.state()?))
+    /// Queues the notices of the queue, and whether a handle waits in `close`.
+    fn review(&mut self) {
+        let mut notices = self.core.fanout.take_notices();
+        // A view repairs a gap with a new snapshot.
+        notices.retain(|notice| match notice {
+            Input::HistoryExceeded(id) => self.live.get(id).is_some_and(|it| !it.is_view),
+            _ => true,
         });
-        let live: Vec<_> = live.collect();
-        // The consumers of a node take turns, so one can receive nothing for a long time while the
-        // others use the connection. Writes are therefore counted per node.
-        let mut written = BTreeMap::<PeerId, u64>::new();
-        for (_, _, active, channel) in &live {
-            *written.entry(active.peer).or_default() += channel.written;
-        }
-        let observations = live
-            .into_iter()
-            .map(|(id, is_blocking, active, channel)| Observation {
-                id,
-                // A consumer that is throttled by the egress limit is not lagging.
-                is_blocking: is_blocking && !active.control.is_throttled(),
-                taken: active.counters.messages(),
-                report: channel.report,
-                written: written[&active.peer],
-                grace: if is_blocking {
-                    active.control.channel.drain_time()
-                } else {
-                    Duration::ZERO
-                },
+        self.follow_ups.extend(notices);
+        let is_closing = self.core.closing.load(Ordering::Acquire) > 0;
+        self.follow_ups
+            .push_back(if is_closing && !self.streams.0.shutdown.is_cancelled() {
+                Input::Closing
+            } else {
+                Input::NotClosing
             });
-        observations.collect()
+    }
+
+    /// Removes a subscription whose channel has ended, and returns the next input.
+    fn end(&mut self, id: SubscriptionId, input: Input) -> Option<Input> {
+        // A gap must be known before the end that may complete the drain.
+        self.review();
+        self.requests.remove(&id);
+        self.waiting.remove(&id);
+        self.live.remove(&id);
+        self.leaving.push(id);
+        self.follow_ups.push_back(input);
+        self.follow_ups.pop_front()
+    }
+
+    /// Sets the result of `close`, and logs a loss that no handle will return.
+    fn report(&self, result: Result<(), Loss>) {
+        if let Err(loss) = result
+            && self.core.closing.load(Ordering::Acquire) == 0
+        {
+            let stream = self.core.stream.label();
+            warn_limited!(self.tasks, %stream, %loss, "the producer has ended with a loss");
+        }
+        self.core.fanout.set_result(result);
+    }
+
+    fn warn_of_eviction(&self, peer: PeerId) {
+        let stream = self.core.stream.label();
+        let peer = peer.short();
+        warn_limited!(
+            self.tasks,
+            %stream,
+            %peer,
+            "disconnected a slow consumer, which misses messages; use `with_history`, \
+             `with_queue_limit` or `disconnect_lagging(false)`"
+        );
+    }
+
+    fn warn_of_wait(&self, status: QueueStatus) {
+        let reason = match status {
+            QueueStatus::Closed => return,
+            QueueStatus::Free => "the known consumers have not subscribed yet".to_owned(),
+            QueueStatus::Offline if self.table.subscribed() == 0 => {
+                "the stream has no consumer".to_owned()
+            }
+            QueueStatus::Offline => "the condition of `online_when` is not met".to_owned(),
+            QueueStatus::Full(id) => match id.and_then(|id| self.live.get(&id)) {
+                Some(live) => format!("a consumer on node {} is not reading", live.peer.short()),
+                None => "the fold or the undelivered sink is behind".to_owned(),
+            },
+        };
+        let stream = self.core.stream.label();
+        warn_limited!(self.tasks, %stream, %reason, "a send has waited for 10 s");
     }
 
     /// Evaluates the predicates and tickets of the consumers whose node satisfies
@@ -502,7 +524,6 @@ impl ProducerWorker {
             return;
         };
         channel.admit();
-        let control = Arc::new(WriterControl::new(channel));
         let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
         let criteria = subscribe.criteria;
         let is_best_effort = subscribe.is_best_effort;
@@ -516,6 +537,15 @@ impl ProducerWorker {
                 self.core.fanout.subscribe(id, criteria.clone())
             }
         };
+        let is_view = matches!(start_at, StartAt::State(_));
+        let start = match start_at {
+            _ if next == 0 || is_view => SubscriptionStart::Beginning,
+            StartAt::At(position) if position == (ProducerPosition { instance, next }) => {
+                SubscriptionStart::Resumed
+            }
+            _ => SubscriptionStart::Later,
+        };
+        self.follow_ups.push_front(Input::Started(id, start));
         let row = SubscriptionRow {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
@@ -530,8 +560,8 @@ impl ProducerWorker {
             ActiveSubscription {
                 peer,
                 is_best_effort,
-                control: control.clone(),
-                counters: counters.clone(),
+                is_view,
+                channel: channel.clone(),
             },
         );
         let grant = AcceptedSubscription {
@@ -541,13 +571,9 @@ impl ProducerWorker {
             start: ProducerPosition { instance, next },
             criteria,
             lacks_history: matches!(history_start, HistoryStart::Unavailable),
-            folding: self
-                .core
-                .folding
-                .clone()
-                .filter(|_| matches!(start_at, StartAt::State(_))),
+            folding: self.core.folding.clone().filter(|_| is_view),
             counters,
-            control,
+            channel,
             events: self.events.clone(),
         };
         match self.waiting.remove(&id) {
@@ -604,10 +630,14 @@ impl Drop for ProducerWorker {
     fn drop(&mut self) {
         self.streams.retired(self.core.stream, self.generation);
         self.core.fanout.close();
-        self.draining = true;
+        let mut ordinary = self.live.values().filter(|live| !live.is_best_effort);
+        let loss = ordinary.next().map(|live| Loss {
+            peer: live.peer,
+            cause: LossCause::DrainExpired,
+        });
+        self.report(loss.map_or(Ok(()), Err));
         for (id, live) in &self.live {
-            self.report_drop(*id, live);
-            live.control.channel.end(CloseCode::CANCELLED);
+            live.channel.end(CloseCode::CANCELLED);
             self.core.fanout.unsubscribe(*id);
         }
         for id in &self.leaving {

@@ -1,19 +1,17 @@
 //! The task that subscribes to one producer and reads its segments.
 
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::task::Poll;
 
 use bytes::{Buf, BytesMut};
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::serde_schema;
-use smalti_messaging::streams::lag::{Activity, Reporter};
 use smalti_messaging::streams::segment::{Progress, Segment};
 use smalti_messaging::streams::sharing::ChannelFrame;
+use smalti_messaging::streams::slow_consumers::{ReadState, StopDetector};
 use smalti_messaging::streams::{
     Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
 };
@@ -48,7 +46,6 @@ pub(super) struct SubscriptionReader {
     pub(super) tickets: Option<EntryVersion>,
     /// The received chunks of a view's initial state.
     pub(super) state: BytesMut,
-    pub(super) reporter: Reporter,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) events: mpsc::Sender<Event>,
@@ -181,10 +178,6 @@ impl SubscriptionReader {
             .map_err(|error| violation(guard, &error))?;
         self.report_missing(missing).await?;
         self.put(channel, segment).await;
-        let received_at = self.tasks.runtime().now();
-        if self.reporter.receive(received_at, count.into(), len) {
-            self.report(channel, received_at);
-        }
         let counters = &self.subscription.counters;
         counters.add(count.into(), len);
         // A latency outside this range indicates clock skew.
@@ -220,11 +213,6 @@ impl SubscriptionReader {
                 return Ok(());
             }
             Marker::End(code) => return Err(SubscriptionEnd::Code(code)),
-            Marker::Probe => {
-                let now = self.tasks.runtime().now();
-                channel.report(self.reporter.probe(now, self.activity(channel, now)));
-                return Ok(());
-            }
             Marker::Recipients(_) | Marker::Reply(_) => {
                 return Err(violation(guard, &"the producer repeated a handshake reply"));
             }
@@ -254,50 +242,34 @@ impl SubscriptionReader {
         Ok(())
     }
 
-    /// Pushes a segment into the inbox, and reports the application's reads while it waits for
-    /// capacity.
-    async fn put(&mut self, channel: &RecvChannel, mut segment: Segment) {
+    /// Pushes a segment into the inbox. While that is full, reports whether the application reads.
+    async fn put(&self, channel: &RecvChannel, mut segment: Segment) {
         if self.inbox.bytes() + segment.len() > IN_PACKETS_MAX {
             segment.compact();
         }
         let from = self.subscription.clone();
         let mut delivery = Some(Delivery { segment, from });
         let attempt = self.subscription.attempt;
-        loop {
+        let mut reported = ReadState::Reading;
+        let watching = async {
             let runtime = self.tasks.runtime();
-            let mut timer = None;
-            let is_pushed = poll_fn(|cx| {
-                let pushed = self
-                    .inbox
-                    .poll_push(cx, attempt, &mut delivery, || runtime.now());
-                if pushed.is_ready() {
-                    return Poll::Ready(true);
+            let mut detector = StopDetector::new(runtime.now(), self.inbox.total_read());
+            loop {
+                runtime
+                    .sleep_until(detector.check_at(), "check reads")
+                    .await;
+                let state = detector.check(runtime.now(), self.inbox.total_read());
+                if std::mem::replace(&mut reported, state) != state {
+                    channel.report(state);
                 }
-                let start = || runtime.sleep_until(self.reporter.report_at(), "report reads");
-                Pin::new(timer.get_or_insert_with(start))
-                    .poll(cx)
-                    .map(|()| false)
-            });
-            if is_pushed.await {
-                return;
             }
-            drop(timer);
-            self.report(channel, runtime.now());
+        };
+        crate::select! {
+            () = poll_fn(|cx| self.inbox.poll_push(cx, attempt, &mut delivery)) => {},
+            () = watching => {},
         }
-    }
-
-    fn report(&mut self, channel: &RecvChannel, now: Instant) {
-        if let Some(report) = self.reporter.report(now, self.activity(channel, now)) {
-            channel.report(report);
-        }
-    }
-
-    fn activity(&self, channel: &RecvChannel, now: Instant) -> Activity {
-        Activity {
-            read: self.subscription.read.load(Ordering::Relaxed),
-            total_read: self.inbox.total_read(),
-            waiting: self.inbox.waited(now),
-            receiving: channel.receiving(),
+        if reported == ReadState::Stopped {
+            channel.report(ReadState::Reading);
         }
     }
 

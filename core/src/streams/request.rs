@@ -5,21 +5,30 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::slow_consumers::ReadState;
 use smalti_messaging::streams::{StartAt, Subscribe};
 
+use super::fanout::QueueStatus;
 use super::shared_sender::SendChannel;
 
 /// An event for the worker of a producer.
 pub(super) enum Event {
     SubscriptionRequest(Box<SubscriptionRequest>),
+    /// The consumer has acknowledged the end of the stream, or has unsubscribed.
     Ended(SubscriptionId),
+    /// The subscription has ended in any other way.
+    Lost(SubscriptionId),
+    Reported(SubscriptionId, ReadState),
     Leave(SubscriptionId),
     Catalog(Catalog),
     /// The results of validating the consumers' tickets have changed.
     TicketsChanged,
-    QueueFull,
-    /// The new producer no longer waits for the known consumers.
-    ConsumersAnswered,
+    /// The queue has evicted consumers or skipped a part of the history.
+    Review,
+    /// A `send` has waited for a long time.
+    SendWaits(QueueStatus),
+    /// The new producer no longer waits for the known consumers. These nodes have not answered.
+    ConsumersAnswered(Vec<PeerId>),
     Retire,
     Abort,
 }

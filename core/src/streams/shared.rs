@@ -12,6 +12,7 @@ use smalti_messaging::streams::egress::BURST;
 use smalti_messaging::streams::history::{HistoryLimits, Selects};
 use smalti_messaging::streams::producer::Event;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
+use smalti_messaging::streams::slow_consumers::RuleConfig;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
@@ -78,13 +79,12 @@ pub(super) struct ProducerCore {
     pub(super) senders: AtomicU64,
     /// The number of handles that are waiting in `close`.
     pub(super) closing: AtomicUsize,
-    /// The largest number of messages that the drain has discarded for one consumer.
-    pub(super) discarded: AtomicU64,
 }
 
 /// The configuration of a [`ProducerCore`].
 pub(super) struct ProducerCoreConfig {
     pub(super) capacity: Capacity,
+    pub(super) rule: RuleConfig,
     pub(super) max_egress: Option<u64>,
     pub(super) collects_undelivered: bool,
     pub(super) history: Option<HistoryLimits>,
@@ -120,6 +120,7 @@ impl ProducerCore {
     ) -> Self {
         let segment_len = queue.segment_len();
         let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered)
+            .with_rule(queue.rule)
             .with_encoder(MessageEncoder::new(&*runtime));
         if let Some(history) = &queue.history {
             fanout = fanout.with_history(history.clone(), queue.folding.is_some());
@@ -138,7 +139,6 @@ impl ProducerCore {
             folding: queue.folding.clone(),
             senders: AtomicU64::new(0),
             closing: AtomicUsize::new(0),
-            discarded: AtomicU64::new(0),
         }
     }
 }

@@ -8,11 +8,10 @@ use std::task::{Context, Poll, Waker};
 use bytes::BytesMut;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::Duration;
 use smalti_base::wire::{CloseCode, encode_frame};
-use smalti_messaging::streams::lag::Report;
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, SEGMENT_LEN};
 use smalti_messaging::streams::sharing::{ChannelFrame, ChannelId, Demultiplexer};
+use smalti_messaging::streams::slow_consumers::ReadState;
 use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, SubscribeFrom};
 use tokio_util::sync::CancellationToken;
 
@@ -51,8 +50,6 @@ struct SharedReceiverState {
     failure: Option<LinkError>,
     /// The number of frames that have arrived.
     frames: u64,
-    /// The total time for which a frame was incomplete.
-    receiving: Duration,
     readers: BTreeMap<ChannelId, Waker>,
     task: Option<Waker>,
 }
@@ -121,7 +118,7 @@ impl SharedReceivers {
         };
         let result = crate::select! {
             result = writing => result,
-            result = shared.read(&self.tasks, FrameReader::new(recv, FRAME_LEN_MAX)) => result,
+            result = shared.read(FrameReader::new(recv, FRAME_LEN_MAX)) => result,
         };
         result.inspect_err(|error| {
             if !matches!(error, LinkError::Stream(_)) {
@@ -184,20 +181,12 @@ impl SharedReceiver {
         }
     }
 
-    async fn read(&self, tasks: &Tasks, mut frames: FrameReader) -> Result<(), LinkError> {
+    async fn read(&self, mut frames: FrameReader) -> Result<(), LinkError> {
         let mut wakers = Vec::new();
         loop {
             for _ in 0..FRAMES_PER_TURN {
                 self.until(Demultiplexer::has_room).await;
-                let mut begun_at = None;
-                let frame = poll_fn(|cx| {
-                    let frame = frames.poll_next_in_chunks(cx);
-                    if frame.is_pending() && frames.buffered() > 0 {
-                        begun_at.get_or_insert_with(|| tasks.runtime().now());
-                    }
-                    frame
-                });
-                let frame = match frame.await {
+                let frame = match poll_fn(|cx| frames.poll_next_in_chunks(cx)).await {
                     Ok(Some(frame)) => frame,
                     Ok(None) => return Ok(()),
                     Err(FrameReadError::Stream(error)) => return Err(error.into()),
@@ -206,9 +195,6 @@ impl SharedReceiver {
                 };
                 let mut state = self.lock();
                 state.frames += 1;
-                if let Some(begun_at) = begun_at {
-                    state.receiving += tasks.runtime().now().since(begun_at);
-                }
                 let SharedReceiverState {
                     channels, readers, ..
                 } = &mut *state;
@@ -260,13 +246,8 @@ impl RecvChannel {
         self.shared.lock().frames
     }
 
-    /// Returns the total time for which a frame of the subscription was incomplete.
-    pub(super) fn receiving(&self) -> Duration {
-        self.shared.lock().receiving
-    }
-
     /// Sends `report` to the producer.
-    pub(super) fn report(&self, report: Report) {
+    pub(super) fn report(&self, report: ReadState) {
         update(self.shared.lock(), |channels| {
             channels.report(self.id, report);
         });

@@ -1,6 +1,6 @@
 //! The task that writes a shared subscription, and the channels of its consumers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +19,7 @@ use super::request::SubscriptionRequest;
 use crate::connections::framed::write_chunks;
 use crate::connections::link::{Link, LinkReceiver};
 use crate::connections::{ConnectionGuard, LinkError, Permit};
-use crate::runtime::{SendStream, StreamError};
+use crate::runtime::{ConnectionError, SendStream, StreamError};
 
 /// The time for which a subscription without channels stays open. The consumers' node normally
 /// closes it earlier, or opens another channel.
@@ -30,7 +30,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const LINGER_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct SharedSender {
-    guard: Arc<ConnectionGuard>,
+    /// Keeps the connection open.
+    _guard: Arc<ConnectionGuard>,
     state: Mutex<SharedSenderState>,
 }
 
@@ -41,6 +42,10 @@ struct SharedSenderState {
     permit: Option<Permit>,
     /// Whether the stream ends after the queued frames.
     is_finishing: bool,
+    /// Whether the consumers' node has ended the subscription on purpose.
+    is_unsubscribed: bool,
+    /// The channels that were open when the subscription ended in any other way.
+    lost: BTreeSet<ChannelId>,
     writers: BTreeMap<ChannelId, Waker>,
     task: Option<Waker>,
 }
@@ -56,8 +61,25 @@ struct SharedSenderGuard(Arc<SharedSender>);
 
 impl Drop for SharedSenderGuard {
     fn drop(&mut self) {
-        let state = std::mem::take(&mut *self.0.lock());
-        state.writers.into_values().for_each(Waker::wake);
+        let mut state = self.0.lock();
+        let ended = std::mem::take(&mut *state);
+        if !ended.is_unsubscribed {
+            state.lost = ended.channels.ids().collect();
+        }
+        drop(state);
+        ended.writers.into_values().for_each(Waker::wake);
+    }
+}
+
+/// Returns whether `error` shows that the last consumer of a node has ended. The node then drops
+/// the subscription without closing the channel.
+fn is_unsubscription(error: &LinkError) -> bool {
+    match error {
+        LinkError::Stream(StreamError::Reset(_) | StreamError::Stopped(_)) => true,
+        LinkError::Stream(StreamError::Connection(error)) | LinkError::Connection(error) => {
+            matches!(error, ConnectionError::ClosedByPeer { code, .. } if *code == CloseCode::GRACEFUL_SHUTDOWN)
+        }
+        _ => false,
     }
 }
 
@@ -74,15 +96,21 @@ pub(super) async fn serve(
         permit: Some(permit),
         ..SharedSenderState::default()
     });
-    let owner = SharedSenderGuard(Arc::new(SharedSender { guard, state }));
+    let owner = SharedSenderGuard(Arc::new(SharedSender {
+        _guard: guard,
+        state,
+    }));
     let shared = &owner.0;
     let code = {
         let mut writing = pin!(shared.write(&mut send));
-        // An error means that the consumers' node has closed the subscription or is unreachable.
-        crate::select! {
-            _ = shared.read(&streams, first, &mut requests) => return,
-            _ = writing.as_mut() => return,
-            () = shared.idle(&streams) => {},
+        let ended = crate::select! {
+            result = shared.read(&streams, first, &mut requests) => Some(result),
+            result = writing.as_mut() => Some(result.map_err(LinkError::from)),
+            () = shared.idle(&streams) => None,
+        };
+        if let Some(result) = ended {
+            shared.lock().is_unsubscribed = result.as_ref().err().is_none_or(is_unsubscription);
+            return;
         }
         drop(requests);
         let Some(code) = shared.lock().channels.reset_code() else {
@@ -183,8 +211,7 @@ impl SharedSender {
                 return poll_fn(|cx| send.poll_stopped(cx)).await.map(drop);
             }
             for transmission in &mut round {
-                let progressed = |_| self.lock().channels.progressed(&transmission.recipients);
-                write_chunks(send, &mut transmission.chunks, progressed).await?;
+                write_chunks(send, &mut transmission.chunks).await?;
             }
             // Wake all writers together, so that those with equal criteria take equal batches.
             let mut state = self.lock();
@@ -244,37 +271,31 @@ impl SendChannel {
             .await;
     }
 
-    /// Waits until the channel has ended.
-    pub(super) async fn ended(&self) {
-        self.until(|state| state.is_none()).await;
-    }
-
     /// Waits until `is_met` holds. All waits of a channel must be in the same task.
-    async fn until(&self, is_met: fn(Option<ChannelState>) -> bool) {
+    async fn until(&self, is_met: impl Fn(Option<ChannelState>) -> bool) -> Option<ChannelState> {
         poll_fn(|cx| {
             let mut state = self.shared.lock();
-            if is_met(state.channels.state(self.id)) {
-                return Poll::Ready(());
+            let channel = state.channels.state(self.id);
+            if is_met(channel) {
+                return Poll::Ready(channel);
             }
             state.writers.insert(self.id, cx.waker().clone());
             Poll::Pending
         })
-        .await;
+        .await
     }
 
-    /// See [`Multiplexer::probe`].
-    pub(super) fn probe(&self) {
-        self.shared.update(None, |it| it.probe(self.id));
+    /// Waits until the consumer's report differs from `known`, the consumer begins to leave unless
+    /// that is known, or the channel has ended. Returns the state of a channel that is open.
+    pub(super) async fn changed(&self, known: ChannelState) -> Option<ChannelState> {
+        let differs =
+            |it: ChannelState| it.report != known.report || it.is_leaving != known.is_leaving;
+        self.until(|state| state.is_none_or(differs)).await
     }
 
-    /// Returns the state of the channel, or `None` if it has ended.
-    pub(super) fn state(&self) -> Option<ChannelState> {
-        self.shared.lock().channels.state(self.id)
-    }
-
-    /// See [`Connection::drain_time`](crate::runtime::Connection::drain_time).
-    pub(super) fn drain_time(&self) -> Duration {
-        self.shared.guard.connection().drain_time()
+    /// Returns whether the channel has ended with its connection, and not at the consumer's request.
+    pub(super) fn is_lost(&self) -> bool {
+        self.shared.lock().lost.contains(&self.id)
     }
 }
 

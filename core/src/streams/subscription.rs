@@ -1,7 +1,7 @@
 //! The consumer's side of a subscription, and the events that a consumer's worker receives.
 
 use std::any::TypeId;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
@@ -27,8 +27,6 @@ pub(super) struct Subscription {
     /// The key of this subscription in the position of the consumer, which is usually `peer`.
     pub(super) position_key: PeerId,
     pub(super) counters: Arc<SubscriptionCounters>,
-    /// The number of messages that the application has read.
-    pub(super) read: AtomicU64,
     /// Cancelled to end the subscription immediately.
     pub(super) cancelled: CancellationToken,
     /// Cancelled to ask the producer to send its queued messages and then end the subscription.
@@ -58,7 +56,6 @@ impl Subscription {
             peer,
             position_key: peer,
             counters,
-            read: AtomicU64::new(0),
             cancelled: CancellationToken::new(),
             leave: CancellationToken::new(),
             invalidated: CancellationToken::new(),
@@ -86,7 +83,6 @@ impl Subscription {
             peer: self.peer,
             position_key: self.position_key,
             counters: self.counters.clone(),
-            read: AtomicU64::new(0),
             cancelled: self.cancelled.clone(),
             leave: self.leave.clone(),
             invalidated: self.invalidated.clone(),

@@ -357,12 +357,9 @@ async fn follow<D: Datum, S: Fold<D>>(
     changed: watch::Sender<u64>,
 ) {
     let mut begun: BTreeMap<PeerId, Arc<Subscription>> = BTreeMap::new();
-    let now = || Some(runtime.now());
-    while let Some(delivery) = poll_fn(|cx| consumer.inbox.poll_take(cx, now)).await {
+    while let Some(delivery) = poll_fn(|cx| consumer.inbox.poll_take(cx)).await {
         let from = &delivery.from;
-        consumer
-            .inbox
-            .count_read(from, delivery.segment.left().into());
+        consumer.inbox.count_read(delivery.segment.left().into());
         if let Some(state) = from.take_state() {
             // The state may be large, so decode it on a blocking thread.
             let decoding =

@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use smalti_base::time::Duration;
@@ -11,6 +10,7 @@ use smalti_messaging::streams::egress::Egress;
 use smalti_messaging::streams::history::Replay;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::marker;
+use smalti_messaging::streams::sharing::ChannelState;
 use smalti_messaging::streams::{Criteria, Marker, ProducerPosition, Reply, SubscriptionRefusal};
 use tokio::sync::mpsc;
 
@@ -27,24 +27,6 @@ use crate::task::Tasks;
 /// The timeout for sending a state to a view.
 const STATE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The state that the worker shares with the writer of a subscription.
-pub(super) struct WriterControl {
-    pub(super) channel: Arc<SendChannel>,
-    /// Whether the egress limit is currently delaying the writer.
-    throttled: AtomicBool,
-}
-
-impl WriterControl {
-    pub(super) const fn new(channel: Arc<SendChannel>) -> Self {
-        let throttled = AtomicBool::new(false);
-        Self { channel, throttled }
-    }
-
-    pub(super) fn is_throttled(&self) -> bool {
-        self.throttled.load(Ordering::Relaxed)
-    }
-}
-
 /// The parameters of an accepted subscription.
 pub(super) struct AcceptedSubscription {
     pub(super) tasks: Tasks,
@@ -58,7 +40,7 @@ pub(super) struct AcceptedSubscription {
     /// The folded state, if the consumer requested it.
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) counters: Arc<SubscriptionCounters>,
-    pub(super) control: Arc<WriterControl>,
+    pub(super) channel: Arc<SendChannel>,
     pub(super) events: mpsc::Sender<Event>,
 }
 
@@ -80,29 +62,38 @@ pub(super) async fn wait(
 /// Writes to a consumer until either side ends the subscription.
 pub(super) async fn serve(subscription: AcceptedSubscription) {
     let id = subscription.id;
-    let channel = &subscription.control.channel;
+    let channel = &subscription.channel;
     // Sending an event fails only if the producer has ended.
-    let ended = async {
-        channel.leaving().await;
-        crate::select! {
-            () = channel.ended() => {},
-            _ = subscription.events.send(Event::Leave(id)) => channel.ended().await,
+    let watching = async {
+        let mut known = ChannelState::default();
+        while let Some(state) = channel.changed(known).await {
+            if state.report != known.report {
+                let _ = subscription
+                    .events
+                    .send(Event::Reported(id, state.report))
+                    .await;
+            }
+            if state.is_leaving && !known.is_leaving {
+                let _ = subscription.events.send(Event::Leave(id)).await;
+            }
+            known = state;
         }
     };
     let writing = async {
-        match write(&subscription, channel).await {
-            // Safety: the transport can hold minutes of messages, which a shutdown would discard
-            // after `close` has returned. The subscription therefore lasts until they have arrived.
-            CloseCode::STREAM_ENDED => channel.finish(),
-            code => channel.end(code),
+        let code = write(&subscription, channel).await;
+        if code != CloseCode::STREAM_ENDED {
+            return channel.end(code);
         }
-        std::future::pending::<()>().await;
+        // Safety: the transport can hold minutes of messages, which a shutdown would discard after
+        // `close` has returned. The subscription therefore lasts until they have arrived.
+        channel.finish();
+        std::future::pending().await
     };
-    crate::select! {
-        () = ended => {},
-        () = writing => {},
-    }
-    let _ = subscription.events.send(Event::Ended(id)).await;
+    let event = crate::select! {
+        () = watching => if channel.is_lost() { Event::Lost(id) } else { Event::Ended(id) },
+        () = writing => Event::Lost(id),
+    };
+    let _ = subscription.events.send(event).await;
 }
 
 /// Writes messages until the producer ends or the consumer has unsubscribed gracefully, and returns
@@ -203,14 +194,11 @@ impl SubscriptionSender<'_> {
 
     /// Writes `chunks`, which total `len` bytes, and then waits for the egress limit.
     async fn chunks(&mut self, chunks: &mut Vec<Bytes>, len: usize) {
-        let control = &self.subscription.control;
         let runtime = &self.subscription.core.runtime;
-        control.channel.write(chunks).await;
+        self.subscription.channel.write(chunks).await;
         if let Some(egress) = &mut self.egress {
             egress.spend(TimeSource::now(&**runtime), len);
-            control.throttled.store(true, Ordering::Relaxed);
             runtime.sleep_until(egress.ready_at(), "egress").await;
-            control.throttled.store(false, Ordering::Relaxed);
         }
     }
 }

@@ -18,10 +18,6 @@ use super::error::LocalClose;
 use super::identity::peer_of_chain;
 use super::stream::{QuicRecvStream, QuicSendStream};
 
-/// The factor by which a path may be slower than its current congestion window suggests. The window
-/// fluctuates, and lost packets are retransmitted.
-const DRAIN_MARGIN: u32 = 3;
-
 /// A QUIC connection whose handshake is complete.
 pub(super) struct QuicConnection {
     inner: quinn::Connection,
@@ -144,16 +140,6 @@ impl Connection for QuicConnection {
 
     fn rtt(&self) -> Duration {
         self.inner.rtt()
-    }
-
-    fn drain_time(&self) -> Duration {
-        // A blocked write may have to wait until the whole send window has been delivered. Quinn
-        // frees buffer space only when a whole write is acknowledged, and it sends the writes of
-        // all streams round-robin.
-        let path = self.inner.stats().path;
-        let round_trips = self.credits.send_window().div_ceil(path.cwnd.max(1));
-        path.rtt
-            .saturating_mul((round_trips as u32).saturating_mul(DRAIN_MARGIN))
     }
 
     fn admit(&self) {

@@ -94,7 +94,7 @@ impl Credits {
     }
 
     /// Returns the current maximum of written but unacknowledged bytes.
-    pub(super) fn send_window(&self) -> u64 {
+    fn send_window(&self) -> u64 {
         self.shared_send_window + self.send_budget.used()
     }
 

@@ -188,8 +188,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::AlternativeNotIndexed
         | Mutant::SlowChannelNotPaused
-        | Mutant::BusyLinkCountsAsStarved
-        | Mutant::SilentTopicCountsAsStarved
+        | Mutant::IdleTopicHeldBack
+        | Mutant::StoppedSoleConsumerDropped
+        | Mutant::LostConsumerIgnored
+        | Mutant::UnsyncedCatalogTrusted
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot

@@ -64,6 +64,8 @@ struct Seed {
     retry_at: Instant,
     backoff: Duration,
     expiry: SeedExpiry,
+    /// Whether a dial has failed, or was repeated because it has produced no link.
+    has_failed: bool,
     /// The version that the peer's entry had when this node last lost the peer as a neighbour. Only
     /// a newer entry indicates that the peer is alive.
     lost: Option<EntryVersion>,
@@ -153,6 +155,7 @@ impl Seeds {
                     next_at: now,
                     retry_at: now,
                     backoff: BACKOFF_MIN,
+                    has_failed: false,
                     expiry,
                     lost: None,
                 });
@@ -182,9 +185,18 @@ impl Seeds {
         }
     }
 
+    pub(super) fn has_bootstrap_failed(&self) -> bool {
+        let mut bootstrap = self
+            .seeds
+            .iter()
+            .filter(|it| it.expiry == SeedExpiry::Never);
+        bootstrap.all(|seed| seed.has_failed)
+    }
+
     /// Records that the dial of `peer` has failed.
     pub(super) fn failed(&mut self, now: Instant, peer: &PeerId) {
         if let Some(seed) = self.seeds.iter_mut().find(|seed| seed.address.id == *peer) {
+            seed.has_failed = true;
             seed.next_at = seed.retry_at.max(now);
             self.seeds_at = self.seeds_at.min(seed.next_at);
         }
@@ -293,6 +305,7 @@ impl Seeds {
                 continue;
             }
             due.push(seed.current_address(ctx));
+            seed.has_failed |= seed.backoff > BACKOFF_MIN;
             seed.retry_at = ctx.now + ctx.jittered(seed.backoff, 0.5);
             seed.next_at = seed.retry_at;
             let longest = match &mut seed.expiry {

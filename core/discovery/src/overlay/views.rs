@@ -246,6 +246,11 @@ impl Views {
         }
     }
 
+    /// Returns whether a dial of each bootstrap peer has failed.
+    pub(in super::super) fn has_bootstrap_failed(&self) -> bool {
+        self.seeds.has_bootstrap_failed()
+    }
+
     pub(in super::super) fn connect_failed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {
         if let Some(OverlayLink {
             state: OverlayLinkState::Dialing { .. },

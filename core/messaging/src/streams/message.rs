@@ -98,8 +98,6 @@ pub enum Marker {
     /// The channel has ended. The stream is complete only if the code is
     /// [`STREAM_ENDED`](CloseCode::STREAM_ENDED).
     End(CloseCode),
-    /// The producer is waiting for another consumer, and requests a [report](super::lag::Report).
-    Probe,
 }
 
 /// The producer's reply to a request. Another reply follows [`Waiting`](Self::Waiting).

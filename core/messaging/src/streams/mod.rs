@@ -24,11 +24,12 @@ pub mod criteria;
 pub mod egress;
 pub mod history;
 pub mod interest;
-pub mod lag;
+pub mod losses;
 mod message;
 pub mod producer;
 pub mod segment;
 pub mod sharing;
+pub mod slow_consumers;
 
 pub use criteria::Criteria;
 pub use message::{

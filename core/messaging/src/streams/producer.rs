@@ -1,23 +1,27 @@
-//! The producer's state machine, which admits consumers, disconnects slow ones and drains on close.
+//! The producer's state machine, which admits consumers, drains on close and reports losses.
 //!
 //! The producer's worker task drives the state machine. It reports each subscription request,
 //! together with the result of the application's predicates, and executes the outputs. Messages
-//! bypass the state machine, through a queue that all subscriptions share. The state machine is
-//! notified when the queue becomes full, and then inspects the queue periodically until no sender
-//! waits. The module [`lag`](super::lag) describes the rules for slow consumers.
+//! bypass the state machine, through a queue that all subscriptions share. That queue applies the
+//! [rule for slow consumers](super::slow_consumers), and reports its evictions.
 //!
 //! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
 //! fair, and consumers do not need to poll.
 //!
 //! Best-effort subscriptions have separate slots and no waiting list, so they displace no consumer.
 //!
-//! The drain timeout restarts for as long as the application waits in `close`. Only the rule for a
-//! consumer that has stopped reading applies in that time.
+//! The drain has no timeout while the application waits in `close`. It ends for each consumer with
+//! its acknowledgement, the loss of its connection, or its report that it has stopped reading.
 //!
 //! ```text
 //!             Retire                 last subscription ended, or drain timeout
 //!   Serving ----------> Draining ------------------------------------------------> Ended
 //! ```
+
+#[cfg(test)]
+mod closing_tests;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -27,9 +31,10 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
 use super::criteria::{CRITERIA_MAX, CriteriaIndex};
-use super::lag::{Action, INTERVAL, LagDetector, Observation};
+use super::losses::{ConsumerKey, Loss, LossCause, Losses, SubscriptionStart};
 use super::message::UnsubscribeReason;
-use super::{ConsumerNumber, Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
+use super::slow_consumers::ReadState;
+use super::{Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
 
 /// The upper bound of [`Config::max_consumers`].
 pub const CONSUMERS_MAX: usize = 131_072;
@@ -44,14 +49,11 @@ pub struct Config {
     /// The maximum length of the waiting list. The default and upper bound is [`WAITING_MAX`].
     /// Further consumers are refused and retry later.
     pub max_waiting: usize,
-    /// Whether a [lagging](super::lag) consumer is disconnected. Defaults to `true`.
+    /// Whether the drain disconnects a consumer that has stopped reading. Defaults to `true`.
     pub disconnect_lagging: bool,
     /// The time that consumers have to receive the queued messages once the application no longer
     /// waits for that. Defaults to 5 s. Consumers that take longer are disconnected as too slow.
     pub drain_timeout: Duration,
-    /// Whether the producer has a history. If so, a lagging consumer catches up from the history
-    /// instead of being disconnected. Defaults to `false`.
-    pub has_history: bool,
 }
 
 impl Default for Config {
@@ -61,7 +63,6 @@ impl Default for Config {
             max_waiting: WAITING_MAX,
             disconnect_lagging: true,
             drain_timeout: Duration::from_secs(5),
-            has_history: false,
         }
     }
 }
@@ -86,22 +87,30 @@ pub enum Input {
     },
     /// The new predicate results for subscribed or waiting peers whose entries have changed.
     PredicateResults(BTreeMap<PeerId, bool>),
-    /// The stream of a subscribed or waiting consumer has ended. This input is optional if the
-    /// state machine ended the subscription.
+    /// The response to [`Output::Accept`], which precedes any other input.
+    Started(SubscriptionId, SubscriptionStart),
+    /// A subscribed or waiting consumer has acknowledged the end of the stream, or has
+    /// unsubscribed. This input is optional if the state machine ended the subscription.
     Ended(SubscriptionId),
+    /// A subscription has ended in any other way.
+    Lost(SubscriptionId),
     /// A consumer is unsubscribing gracefully, and receives only the messages that are already
     /// queued.
     Leave(SubscriptionId),
-    /// The queue is full. This input need not be repeated until [`Examined`](Self::Examined) has
-    /// reported that no sender waits.
-    QueueFull,
-    /// The response to [`Output::Examine`], which lists the live subscriptions, or is `None` if no
-    /// handle waits for capacity or for the end of the drain.
-    Examined(Option<Vec<Observation>>),
+    /// A consumer has reported whether its application reads.
+    Reported(SubscriptionId, ReadState),
+    /// The queue has removed a slow consumer.
+    Evicted(SubscriptionId),
+    /// The history no longer had the next messages of a consumer.
+    HistoryExceeded(SubscriptionId),
+    /// A node has not answered its invitation in time.
+    Unanswered(PeerId),
     /// The last handle was dropped, or the node is shutting down.
     Retire,
     /// A handle waits for the end of the drain.
     Closing,
+    /// No handle waits for the end of the drain, or the node is shutting down.
+    NotClosing,
     /// The node cannot wait any longer for the end of the drain.
     Abort,
 }
@@ -127,9 +136,6 @@ pub enum Output {
     },
     /// Finish a subscription after the messages that are currently queued for it.
     Finish(SubscriptionId),
-    /// Remove a subscription from the live queue, and serve it from the history until it has caught
-    /// up.
-    SwitchToHistory(SubscriptionId),
     /// Refuse a new or waiting request.
     Refuse {
         /// The request.
@@ -144,14 +150,10 @@ pub enum Output {
         /// The close code for the consumer.
         code: CloseCode,
     },
-    /// Inspect the queue, and respond immediately with [`Input::Examined`].
-    Examine,
-    /// Request a report from a consumer.
-    Probe(SubscriptionId),
-    /// Accept this many messages beyond the capacity of a subscription's queue.
-    Extend(SubscriptionId, u64),
     /// Stop accepting messages, and finish each subscription after its queued messages.
     Drain,
+    /// The drain has ended for all ordinary consumers. This is the result of `close`.
+    Closed(Result<(), Loss>),
     /// The producer has ended. It has no subscriptions and accepts no new ones.
     Ended,
     /// Report an event to the application.
@@ -197,15 +199,17 @@ pub enum Event {
 
 #[derive(Debug)]
 struct Subscription {
-    peer: PeerId,
-    consumer: ConsumerNumber,
+    consumer: ConsumerKey,
     criteria: Option<Criteria>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Serving,
-    Draining { until: Instant },
+    /// The deadline applies unless a handle waits in `close`.
+    Draining {
+        until: Instant,
+    },
     Ended,
 }
 
@@ -221,12 +225,15 @@ pub struct ProducerMachine {
     /// The best-effort subscriptions, which are also in `subscriptions`.
     best_effort: BTreeSet<SubscriptionId>,
     /// An index of both `subscriptions` and `waiting`.
-    by_consumer: BTreeMap<(PeerId, ConsumerNumber), SubscriptionId>,
+    by_consumer: BTreeMap<ConsumerKey, SubscriptionId>,
     /// The number of subscriptions that use each distinct set of criteria.
     criteria: CriteriaIndex<usize>,
-    /// The time of the next inspection, or `None` while no sender waits.
-    examine_at: Option<Instant>,
-    lag: LagDetector,
+    /// The subscriptions whose application has stopped reading.
+    stopped: BTreeSet<SubscriptionId>,
+    /// `None` once the result of `close` has been reported.
+    losses: Option<Losses>,
+    /// Whether a handle waits in `close`.
+    is_closing: bool,
     outputs: VecDeque<Output>,
 }
 
@@ -243,8 +250,9 @@ impl ProducerMachine {
             best_effort: BTreeSet::new(),
             by_consumer: BTreeMap::new(),
             criteria: CriteriaIndex::default(),
-            examine_at: None,
-            lag: LagDetector::default(),
+            stopped: BTreeSet::new(),
+            losses: Some(Losses::default()),
+            is_closing: false,
             outputs: VecDeque::new(),
         }
     }
@@ -269,7 +277,8 @@ impl ProducerMachine {
             self.refuse(id, peer, refusal);
             return;
         }
-        let consumer_key = (peer, request.consumer);
+        let number = request.consumer;
+        let consumer_key = ConsumerKey { peer, number };
         let replaced = self.by_consumer.get(&consumer_key).copied();
         let waits = replaced.is_some_and(|id| self.waiting.contains_key(&id));
         // After a restart of its node, the number may belong to another kind of consumer.
@@ -291,11 +300,10 @@ impl ProducerMachine {
         }
         // The consumer is resubscribing, so its previous subscription is stale.
         if let Some(replaced) = replaced {
-            self.disconnect(replaced, CloseCode::REPLACED);
+            self.disconnect(replaced, CloseCode::REPLACED, LossCause::ConnectionLost);
         }
         let subscription = Subscription {
-            peer,
-            consumer: request.consumer,
+            consumer: consumer_key,
             criteria: request.criteria.clone(),
         };
         self.by_consumer.insert(consumer_key, id);
@@ -335,7 +343,7 @@ impl ProducerMachine {
     }
 
     fn accept(&mut self, id: SubscriptionId, subscription: Subscription) {
-        let peer = subscription.peer;
+        let peer = subscription.consumer.peer;
         if let Some(criteria) = &subscription.criteria {
             let number = self.criteria.insert(Arc::new(criteria.clone()), || 0);
             if let Some(count) = self.criteria.get_mut(number) {
@@ -371,7 +379,7 @@ impl ProducerMachine {
                 Ok(()) => self.accept(id, subscription),
                 Err(refusal) => {
                     self.unindex(&subscription);
-                    self.refuse(id, subscription.peer, refusal);
+                    self.refuse(id, subscription.consumer.peer, refusal);
                 }
             }
         }
@@ -386,20 +394,19 @@ impl ProducerMachine {
         let refused: Vec<SubscriptionId> = self
             .waiting
             .iter()
-            .filter(|(_, waiting)| is_refused(&waiting.peer))
+            .filter(|(_, waiting)| is_refused(&waiting.consumer.peer))
             .map(|(&id, _)| id)
             .collect();
         for id in refused {
             if let Some(waiting) = self.waiting.remove(&id) {
                 self.unindex(&waiting);
-                self.refuse(id, waiting.peer, refusal.clone());
+                self.refuse(id, waiting.consumer.peer, refusal.clone());
             }
         }
     }
 
     fn unindex(&mut self, subscription: &Subscription) {
-        self.by_consumer
-            .remove(&(subscription.peer, subscription.consumer));
+        self.by_consumer.remove(&subscription.consumer);
     }
 
     /// Removes a subscription or waiting request.
@@ -412,6 +419,7 @@ impl ProducerMachine {
         };
         self.unindex(&subscription);
         self.best_effort.remove(&id);
+        self.stopped.remove(&id);
         if let Some(criteria) = &subscription.criteria
             && let Some(number) = self.criteria.find(criteria)
             && let Some(count) = self.criteria.get_mut(number)
@@ -421,41 +429,28 @@ impl ProducerMachine {
                 self.criteria.remove(number);
             }
         }
-        let peer = subscription.peer;
+        let peer = subscription.consumer.peer;
         let reason = code.map(UnsubscribeReason::of);
         self.outputs
             .push_back(Output::Event(Event::Unsubscribed { id, peer, reason }));
     }
 
-    fn disconnect(&mut self, id: SubscriptionId, code: CloseCode) {
+    /// Calls `update` with the consumer of `id`, if that is an ordinary subscription.
+    fn update_losses(&mut self, id: SubscriptionId, update: impl FnOnce(&mut Losses, ConsumerKey)) {
+        if let Some(losses) = &mut self.losses
+            && let Some(subscription) = self.subscriptions.get(&id)
+            && !self.best_effort.contains(&id)
+        {
+            update(losses, subscription.consumer);
+        }
+    }
+
+    fn disconnect(&mut self, id: SubscriptionId, code: CloseCode, cause: LossCause) {
         if self.subscriptions.contains_key(&id) || self.waiting.contains_key(&id) {
+            self.update_losses(id, |losses, consumer| losses.interrupt(consumer, cause));
             self.outputs.push_back(Output::Disconnect { id, code });
             self.remove(id, Some(code));
         }
-    }
-
-    fn examined(&mut self, now: Instant, observations: Vec<Observation>) {
-        if let Phase::Draining { until } = &mut self.phase {
-            *until = now + self.config.drain_timeout;
-        }
-        for (id, action) in self.lag.examine(now, observations) {
-            match action {
-                Action::Drop if !self.config.disconnect_lagging => {}
-                Action::Probe => self.outputs.push_back(Output::Probe(id)),
-                Action::Extend(messages) => self.outputs.push_back(Output::Extend(id, messages)),
-                Action::Drop if self.can_switch_to_history(id) => {
-                    self.outputs.push_back(Output::SwitchToHistory(id));
-                }
-                Action::Drop => self.disconnect(id, CloseCode::STREAM_TOO_SLOW),
-            }
-        }
-    }
-
-    /// Returns whether a subscription can catch up from the history, which ends with the drain.
-    fn can_switch_to_history(&self, id: SubscriptionId) -> bool {
-        self.config.has_history
-            && self.phase == Phase::Serving
-            && self.subscriptions.contains_key(&id)
     }
 
     /// Ends the drain by disconnecting the remaining consumers.
@@ -463,14 +458,28 @@ impl ProducerMachine {
         for id in Vec::from_iter(self.subscriptions.keys().copied()) {
             // The consumer loses its queued messages, so the close code must not indicate a clean
             // end.
-            self.disconnect(id, CloseCode::STREAM_TOO_SLOW);
+            self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::DrainExpired);
         }
     }
 
-    fn end_if_drained(&mut self) {
-        if matches!(self.phase, Phase::Draining { .. }) && self.subscriptions.is_empty() {
+    fn advance_drain(&mut self) {
+        if !matches!(self.phase, Phase::Draining { .. }) {
+            return;
+        }
+        // Liveness: the consumer may never read again, and no limit ends the wait of `close`.
+        if self.config.disconnect_lagging {
+            for id in std::mem::take(&mut self.stopped) {
+                self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::Stopped);
+            }
+        }
+        if self.used_slots() == 0
+            && let Some(losses) = self.losses.take()
+        {
+            let result = losses.any().map_or(Ok(()), Err);
+            self.outputs.push_back(Output::Closed(result));
+        }
+        if self.subscriptions.is_empty() {
             self.phase = Phase::Ended;
-            self.examine_at = None;
             self.outputs.push_back(Output::Ended);
         }
     }
@@ -494,17 +503,27 @@ impl smalti_base::Machine for ProducerMachine {
                 let rejected: Vec<SubscriptionId> = self
                     .subscriptions
                     .iter()
-                    .filter(|(_, subscription)| results.get(&subscription.peer) == Some(&false))
+                    .filter(|(_, subscription)| {
+                        results.get(&subscription.consumer.peer) == Some(&false)
+                    })
                     .map(|(&id, _)| id)
                     .collect();
                 for id in rejected {
-                    self.disconnect(id, CloseCode::STREAM_REJECTED);
+                    self.disconnect(id, CloseCode::STREAM_REJECTED, LossCause::Rejected);
                 }
                 self.refuse_waiting(&SubscriptionRefusal::Rejected, |peer| {
                     results.get(peer) == Some(&false)
                 });
             }
+            Input::Started(id, start) => {
+                self.update_losses(id, |losses, consumer| losses.start(consumer, start));
+            }
             Input::Ended(id) => self.remove(id, None),
+            Input::Lost(id) => {
+                let cause = LossCause::ConnectionLost;
+                self.update_losses(id, |losses, consumer| losses.interrupt(consumer, cause));
+                self.remove(id, None);
+            }
             Input::Leave(id) => {
                 if self.subscriptions.contains_key(&id) {
                     self.outputs.push_back(Output::Finish(id));
@@ -512,17 +531,36 @@ impl smalti_base::Machine for ProducerMachine {
                     self.remove(id, None);
                 }
             }
-            Input::QueueFull => {
-                if self.config.disconnect_lagging && self.phase != Phase::Ended {
-                    // An immediate inspection would count even the shortest wait as an interval.
-                    self.examine_at.get_or_insert(now + INTERVAL);
+            Input::Reported(id, ReadState::Stopped) if self.subscriptions.contains_key(&id) => {
+                self.stopped.insert(id);
+            }
+            Input::Reported(id, _) => {
+                self.stopped.remove(&id);
+            }
+            Input::Evicted(id) => {
+                self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::TooSlow);
+            }
+            Input::HistoryExceeded(id) => {
+                let cause = LossCause::HistoryExceeded;
+                self.update_losses(id, |losses, ConsumerKey { peer, .. }| {
+                    losses.record(Loss { peer, cause });
+                });
+            }
+            Input::Unanswered(peer) => {
+                if let Some(losses) = &mut self.losses {
+                    losses.record_unanswered(peer);
                 }
             }
-            Input::Closing | Input::Abort if !matches!(self.phase, Phase::Draining { .. }) => {}
-            Input::Closing => self.examine_at = Some(now + INTERVAL),
-            Input::Abort => self.abort(),
-            Input::Examined(Some(observations)) => self.examined(now, observations),
-            Input::Examined(None) => self.examine_at = None,
+            Input::Closing => self.is_closing = true,
+            Input::NotClosing => {
+                if std::mem::take(&mut self.is_closing)
+                    && let Phase::Draining { until } = &mut self.phase
+                {
+                    *until = now + self.config.drain_timeout;
+                }
+            }
+            Input::Abort if matches!(self.phase, Phase::Draining { .. }) => self.abort(),
+            Input::Abort => {}
             Input::Retire => {
                 if self.phase == Phase::Serving {
                     self.phase = Phase::Draining {
@@ -536,31 +574,21 @@ impl smalti_base::Machine for ProducerMachine {
         // Admit waiting consumers last, so that they cannot take the slot of a consumer that is
         // resubscribing.
         self.admit_waiting();
-        self.end_if_drained();
+        self.advance_drain();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        if self.examine_at.is_some_and(|at| at <= now) {
-            self.examine_at = Some(now + INTERVAL);
-            self.outputs.push_back(Output::Examine);
-        }
-        // While a handle waits, the inspection extends the deadline, even after a pause.
-        if let Phase::Draining { until } = self.phase
-            && now >= until
-            && self.examine_at.is_none()
-        {
+        if self.poll_timeout().is_some_and(|(until, _)| until <= now) {
             self.abort();
-            self.end_if_drained();
+            self.advance_drain();
         }
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let drain = match self.phase {
-            Phase::Draining { until } if self.examine_at.is_none() => Some((until, "drain")),
+        match self.phase {
+            Phase::Draining { until } if !self.is_closing => Some((until, "drain")),
             Phase::Serving | Phase::Draining { .. } | Phase::Ended => None,
-        };
-        let lag = self.examine_at.map(|at| (at, "lag"));
-        lag.into_iter().chain(drain).min()
+        }
     }
 
     fn poll_output(&mut self) -> Option<Output> {
@@ -604,477 +632,5 @@ impl smalti_base::Machine for ProducerMachine {
                 || (self.subscriptions.is_empty() && self.poll_timeout().is_none()),
             "an ended producer has no subscriptions or timers"
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use proptest::prelude::*;
-    use smalti_base::Machine as _;
-    use smalti_base::id::{Digest, StreamId};
-
-    use super::*;
-    use crate::streams::lag::{Report, STALL_TIMEOUT};
-
-    const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([2; 32]);
-
-    fn machine(config: Config) -> ProducerMachine {
-        ProducerMachine::new(config, INSTANCE)
-    }
-
-    fn peer(n: u8) -> PeerId {
-        PeerId::from_bytes([n; 32])
-    }
-
-    fn subscribe_input(id: u64, peer_number: u8, consumer: u64) -> Input {
-        Input::Subscribe {
-            id: SubscriptionId(id),
-            peer: peer(peer_number),
-            request: Subscribe {
-                stream: StreamId::from("prices"),
-                schema: Digest::from_bytes([1; 32]),
-                consumer: ConsumerNumber(consumer),
-                criteria: None,
-                is_best_effort: false,
-            },
-            accepted: true,
-        }
-    }
-
-    /// Handles `input` and returns the outputs other than events.
-    fn handle(machine: &mut ProducerMachine, now: Instant, input: Input) -> Vec<Output> {
-        machine.handle(now, input);
-        drain(machine)
-    }
-
-    fn drain(machine: &mut ProducerMachine) -> Vec<Output> {
-        machine.check_invariants();
-        std::iter::from_fn(|| machine.poll_output())
-            .filter(|output| !matches!(output, Output::Event(_)))
-            .collect()
-    }
-
-    fn accept(id: u64) -> Output {
-        Output::Accept {
-            id: SubscriptionId(id),
-            instance: INSTANCE,
-        }
-    }
-
-    fn refuse(id: u64, refusal: SubscriptionRefusal) -> Output {
-        Output::Refuse {
-            id: SubscriptionId(id),
-            refusal,
-        }
-    }
-
-    fn disconnect(id: u64, code: CloseCode) -> Output {
-        Output::Disconnect {
-            id: SubscriptionId(id),
-            code,
-        }
-    }
-
-    fn wait(id: u64, max: u64) -> Output {
-        Output::Wait {
-            id: SubscriptionId(id),
-            max,
-        }
-    }
-
-    fn ended(id: u64) -> Input {
-        Input::Ended(SubscriptionId(id))
-    }
-
-    #[test]
-    fn consumers_beyond_the_capacity_wait_and_are_admitted_in_fifo_order() {
-        let mut machine = machine(Config {
-            max_consumers: 2,
-            max_waiting: 3,
-            ..Config::default()
-        });
-        let now = Instant::ZERO;
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(0, 1, 0)),
-            [accept(0)]
-        );
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(1, 1, 1)),
-            [accept(1)]
-        );
-        for (id, peer) in [(2, 2), (3, 3), (4, 4)] {
-            assert_eq!(
-                handle(&mut machine, now, subscribe_input(id, peer, 0)),
-                [wait(id, 2)]
-            );
-        }
-        let full = SubscriptionRefusal::NoCapacity { max: 2 };
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(5, 5, 0)),
-            [refuse(5, full)]
-        );
-        // A waiting consumer that repeats its request moves to the end of the list.
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(6, 2, 0)),
-            [disconnect(2, CloseCode::REPLACED), wait(6, 2)]
-        );
-        assert_eq!(handle(&mut machine, now, ended(0)), [accept(3)]);
-        // A consumer that cancels its request is skipped.
-        assert_eq!(handle(&mut machine, now, ended(4)), []);
-        assert_eq!(handle(&mut machine, now, ended(1)), [accept(6)]);
-        assert_eq!(handle(&mut machine, now, ended(3)), []);
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(7, 7, 0)),
-            [accept(7)]
-        );
-    }
-
-    #[test]
-    fn a_waiting_consumer_is_refused_when_it_can_no_longer_be_admitted() {
-        let mut machine = machine(Config {
-            max_consumers: 1,
-            ..Config::default()
-        });
-        let now = Instant::ZERO;
-        for (id, peer) in [(0, 1), (1, 2), (2, 3), (3, 4)] {
-            handle(&mut machine, now, subscribe_input(id, peer, 0));
-        }
-        let results = BTreeMap::from([(peer(2), false), (peer(3), true)]);
-        assert_eq!(
-            handle(&mut machine, now, Input::PredicateResults(results)),
-            [refuse(1, SubscriptionRefusal::Rejected)]
-        );
-        // A waiting consumer that leaves is removed without any output.
-        assert_eq!(
-            handle(&mut machine, now, Input::Leave(SubscriptionId(2))),
-            []
-        );
-        assert_eq!(
-            handle(&mut machine, now, Input::Retire),
-            [Output::Drain, refuse(3, SubscriptionRefusal::ShuttingDown)]
-        );
-        assert_eq!(handle(&mut machine, now, ended(0)), [Output::Ended]);
-    }
-
-    #[test]
-    fn a_leaving_consumer_holds_its_slot_until_it_has_finished() {
-        let mut machine = machine(Config {
-            max_consumers: 1,
-            ..Config::default()
-        });
-        let now = Instant::ZERO;
-        handle(&mut machine, now, subscribe_input(0, 1, 0));
-        handle(&mut machine, now, subscribe_input(1, 2, 0));
-        let id = SubscriptionId(0);
-        assert_eq!(
-            handle(&mut machine, now, Input::Leave(id)),
-            [Output::Finish(id)]
-        );
-        assert_eq!(handle(&mut machine, now, ended(0)), [accept(1)]);
-    }
-
-    #[test]
-    fn unindexed_criteria_are_limited_and_equal_ones_are_shared() {
-        let mut machine = machine(Config::default());
-        let with_criteria = |id: u64, number: u64| {
-            let mut input = subscribe_input(id, 1, id);
-            if let Input::Subscribe { request, .. } = &mut input {
-                request.criteria = Some(Criteria::field("n").above(number));
-            }
-            input
-        };
-        let now = Instant::ZERO;
-        let max = CRITERIA_MAX as u64;
-        for id in 0..max {
-            assert_eq!(
-                handle(&mut machine, now, with_criteria(id, id)),
-                [accept(id)]
-            );
-        }
-        let refusal = SubscriptionRefusal::TooManyCriteria { max };
-        assert_eq!(
-            handle(&mut machine, now, with_criteria(max, max)),
-            [refuse(max, refusal)]
-        );
-        assert_eq!(
-            handle(&mut machine, now, with_criteria(max + 1, 0)),
-            [accept(max + 1)]
-        );
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(max + 2, 2, 0)),
-            [accept(max + 2)]
-        );
-        let mut indexed = subscribe_input(1_000, 3, 0);
-        if let Input::Subscribe { request, .. } = &mut indexed {
-            request.criteria = Some(Criteria::field("n").is(1));
-        }
-        assert_eq!(handle(&mut machine, now, indexed), [accept(1_000)]);
-        handle(&mut machine, now, ended(1));
-        assert_eq!(
-            handle(&mut machine, now, with_criteria(max + 3, max)),
-            [accept(max + 3)]
-        );
-    }
-
-    #[test]
-    fn a_resubscribing_consumer_replaces_its_subscription() {
-        let mut machine = machine(Config {
-            max_consumers: 1,
-            ..Config::default()
-        });
-        let now = Instant::ZERO;
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(0, 1, 7)),
-            [accept(0)]
-        );
-        assert_eq!(
-            handle(&mut machine, now, subscribe_input(1, 1, 7)),
-            [disconnect(0, CloseCode::REPLACED), accept(1)]
-        );
-        // A late end of the old subscription does not affect the new one.
-        assert_eq!(
-            handle(&mut machine, now, Input::Ended(SubscriptionId(0))),
-            []
-        );
-        assert_eq!(machine.subscriptions(), 1);
-    }
-
-    #[test]
-    fn refusals_include_their_reason() {
-        let mut rejected = subscribe_input(0, 1, 0);
-        if let Input::Subscribe { accepted, .. } = &mut rejected {
-            *accepted = false;
-        }
-        let refused = handle(&mut machine(Config::default()), Instant::ZERO, rejected);
-        assert_eq!(refused, [refuse(0, SubscriptionRefusal::Rejected)]);
-        let mut retired = machine(Config::default());
-        handle(&mut retired, Instant::ZERO, Input::Retire);
-        let refused = handle(&mut retired, Instant::ZERO, subscribe_input(0, 1, 0));
-        assert_eq!(refused, [refuse(0, SubscriptionRefusal::ShuttingDown)]);
-    }
-
-    #[test]
-    fn a_peer_that_is_no_longer_accepted_loses_all_its_subscriptions() {
-        let mut machine = machine(Config::default());
-        let now = Instant::ZERO;
-        for input in [
-            subscribe_input(0, 1, 0),
-            subscribe_input(1, 1, 1),
-            subscribe_input(2, 2, 0),
-        ] {
-            handle(&mut machine, now, input);
-        }
-        let results = BTreeMap::from([(peer(1), false), (peer(2), true), (peer(3), false)]);
-        assert_eq!(
-            handle(&mut machine, now, Input::PredicateResults(results)),
-            [
-                disconnect(0, CloseCode::STREAM_REJECTED),
-                disconnect(1, CloseCode::STREAM_REJECTED)
-            ]
-        );
-    }
-
-    /// Returns an inspection at which the subscription `id` blocks the queue and reads nothing.
-    fn examined(is_waiting: bool, id: u64) -> Input {
-        let observation = Observation {
-            id: SubscriptionId(id),
-            is_blocking: true,
-            taken: 0,
-            report: Report::default(),
-            written: 0,
-            grace: Duration::ZERO,
-        };
-        Input::Examined(is_waiting.then(|| vec![observation]))
-    }
-
-    #[test]
-    fn a_lagging_consumer_is_disconnected_or_served_from_the_history() {
-        for (has_history, expected) in [
-            (false, disconnect(0, CloseCode::STREAM_TOO_SLOW)),
-            (true, Output::SwitchToHistory(SubscriptionId(0))),
-        ] {
-            let mut machine = machine(Config {
-                has_history,
-                ..Config::default()
-            });
-            handle(&mut machine, Instant::ZERO, subscribe_input(0, 1, 0));
-            let mut now = Instant::ZERO;
-            let mut outputs = Vec::new();
-            handle(&mut machine, now, Input::QueueFull);
-            while outputs.is_empty() {
-                now = machine.poll_timeout().unwrap().0;
-                machine.handle_timeout(now);
-                assert_eq!(drain(&mut machine), [Output::Examine]);
-                outputs = handle(&mut machine, now, examined(true, 0));
-            }
-            assert_eq!(outputs, [expected]);
-            assert_eq!(now, Instant::ZERO + INTERVAL + STALL_TIMEOUT);
-            handle(&mut machine, now, examined(false, 0));
-            assert_eq!(machine.poll_timeout(), None);
-        }
-    }
-
-    #[test]
-    fn the_queue_is_not_inspected_if_lagging_is_allowed() {
-        let mut patient = machine(Config {
-            disconnect_lagging: false,
-            ..Config::default()
-        });
-        handle(&mut patient, Instant::ZERO, subscribe_input(0, 1, 0));
-        assert_eq!(handle(&mut patient, Instant::ZERO, Input::QueueFull), []);
-        assert_eq!(patient.poll_timeout(), None);
-    }
-
-    #[test]
-    fn a_retired_producer_drains_and_ends_with_its_last_consumer_or_the_timeout() {
-        let now = Instant::ZERO;
-        assert_eq!(
-            handle(&mut machine(Config::default()), now, Input::Retire),
-            [Output::Drain, Output::Ended]
-        );
-        let mut taken = machine(Config::default());
-        handle(&mut taken, now, subscribe_input(0, 1, 0));
-        assert_eq!(handle(&mut taken, now, Input::Retire), [Output::Drain]);
-        assert_eq!(handle(&mut taken, now, Input::Retire), []);
-        assert_eq!(
-            handle(&mut taken, now, Input::Ended(SubscriptionId(0))),
-            [Output::Ended]
-        );
-        let mut stuck = machine(Config::default());
-        handle(&mut stuck, now, subscribe_input(0, 1, 0));
-        handle(&mut stuck, now, Input::Retire);
-        let (deadline, reason) = stuck.poll_timeout().unwrap();
-        assert_eq!((deadline, reason), (now + Duration::from_secs(5), "drain"));
-        stuck.handle_timeout(deadline);
-        assert_eq!(
-            drain(&mut stuck),
-            [disconnect(0, CloseCode::STREAM_TOO_SLOW), Output::Ended]
-        );
-        assert_eq!(stuck.poll_timeout(), None);
-    }
-
-    #[derive(Clone, Debug)]
-    enum Step {
-        Subscribe {
-            peer: u8,
-            consumer: u64,
-            accepted: bool,
-        },
-        End(u64),
-        Leave(u64),
-        PredicateResult(u8, bool),
-        Full,
-        Examined(bool, u64),
-        Wait(u64),
-        Retire,
-    }
-
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
-        let step = prop_oneof![
-            8 => (0..4u8, 0..3u64, prop::bool::weighted(0.8)).prop_map(
-                |(peer, consumer, accepted)| Step::Subscribe { peer, consumer, accepted }
-            ),
-            4 => (0..30u64).prop_map(Step::End),
-            1 => (0..30u64).prop_map(Step::Leave),
-            2 => (0..4u8, any::<bool>()).prop_map(|(peer, is_accepted)| Step::PredicateResult(peer, is_accepted)),
-            1 => Just(Step::Full),
-            2 => (any::<bool>(), 0..30u64).prop_map(|(full, id)| Step::Examined(full, id)),
-            2 => (0..3_000u64).prop_map(Step::Wait),
-            1 => Just(Step::Retire),
-        ];
-        prop::collection::vec(step, 0..60)
-    }
-
-    proptest! {
-        /// Each request gets exactly one immediate reply. If that reply puts the request on the
-        /// waiting list, at most one more reply follows. The outputs, the events and the state
-        /// machine agree on the set of subscriptions.
-        #[test]
-        fn requests_are_answered_once_and_outputs_agree(steps in steps(), has_history: bool) {
-            let config = Config { max_consumers: 4, max_waiting: 3, has_history, ..Config::default() };
-            let mut machine = machine(config);
-            let mut now = Instant::ZERO;
-            let mut live = BTreeSet::new();
-            let mut reported = BTreeSet::new();
-            let mut waiting = BTreeSet::new();
-            let mut ended = false;
-            for (n, step) in steps.into_iter().enumerate() {
-                let id = n as u64;
-                let mut unanswered = None;
-                match step {
-                    Step::Subscribe { peer: number, consumer, accepted: is_accepted } => {
-                        unanswered = Some(SubscriptionId(id));
-                        let mut input = subscribe_input(id, number, consumer);
-                        if let Input::Subscribe { accepted, .. } = &mut input {
-                            *accepted = is_accepted;
-                        }
-                        machine.handle(now, input);
-                    }
-                    Step::End(id) => {
-                        live.remove(&SubscriptionId(id));
-                        waiting.remove(&SubscriptionId(id));
-                        machine.handle(now, Input::Ended(SubscriptionId(id)));
-                    }
-                    Step::Leave(id) => {
-                        waiting.remove(&SubscriptionId(id));
-                        machine.handle(now, Input::Leave(SubscriptionId(id)));
-                    }
-                    Step::PredicateResult(number, is_accepted) => {
-                        machine.handle(now, Input::PredicateResults(BTreeMap::from([(peer(number), is_accepted)])));
-                    }
-                    Step::Full => machine.handle(now, Input::QueueFull),
-                    Step::Examined(full, id) => machine.handle(now, examined(full, id)),
-                    Step::Wait(millis) => {
-                        now += Duration::from_millis(millis);
-                        machine.handle_timeout(now);
-                    }
-                    Step::Retire => machine.handle(now, Input::Retire),
-                }
-                machine.check_invariants();
-                while let Some(output) = machine.poll_output() {
-                    let refuses = matches!(
-                        output,
-                        Output::Refuse { .. } | Output::Event(Event::Refused { .. })
-                    );
-                    prop_assert!(!ended || refuses);
-                    match output {
-                        Output::Accept { id, .. } => {
-                            prop_assert!(waiting.remove(&id) || unanswered.take() == Some(id));
-                            live.insert(id);
-                        }
-                        Output::Refuse { id, .. } => {
-                            prop_assert!(waiting.remove(&id) || unanswered.take() == Some(id));
-                        }
-                        Output::Wait { id, .. } => {
-                            prop_assert_eq!(unanswered.take(), Some(id));
-                            waiting.insert(id);
-                        }
-                        Output::Disconnect { id, .. } => {
-                            prop_assert!(live.remove(&id) || waiting.remove(&id));
-                        }
-                        Output::Finish(id) => prop_assert!(live.contains(&id)),
-                        Output::Ended => ended = true,
-                        Output::SwitchToHistory(id) => prop_assert!(has_history && live.contains(&id)),
-                        Output::Examine | Output::Probe(_) | Output::Extend(..) | Output::Drain => {}
-                        Output::Event(Event::Waiting { id, .. }) => {
-                            prop_assert!(waiting.contains(&id));
-                        }
-                        Output::Event(Event::Subscribed { id, .. }) => {
-                            prop_assert!(reported.insert(id));
-                        }
-                        Output::Event(Event::Unsubscribed { id, .. }) => {
-                            prop_assert!(reported.remove(&id));
-                        }
-                        Output::Event(Event::Refused { .. }) => {}
-                    }
-                }
-                prop_assert_eq!(unanswered, None);
-                prop_assert_eq!(&live, &reported);
-                prop_assert_eq!(live.len(), machine.subscriptions());
-                prop_assert!(!ended || live.is_empty() && waiting.is_empty());
-            }
-        }
     }
 }

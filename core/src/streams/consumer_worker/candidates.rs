@@ -109,7 +109,8 @@ impl ProducerCandidates {
         if self.criteria.excludes_local && *peer == self.discovery.local_id() {
             return None;
         }
-        let entry = self.catalog.get(peer)?;
+        // An unsigned entry makes the node sync, and a subscription must not overtake that.
+        let entry: &PeerEntry = self.catalog.get_signed(peer)?;
         entry.streams().get(&self.stream)?;
         Some(Candidate {
             peer: *peer,

@@ -11,7 +11,6 @@ use bytes::BytesMut;
 use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_messaging::streams::consumer::{AttemptId, ConsumerMachine, Input, Output};
-use smalti_messaging::streams::lag::Reporter;
 use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine, is_closing};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -349,7 +348,6 @@ impl ConsumerWorker {
             start_at,
             tickets: self.streams.0.discovery.ticket_version(),
             state: BytesMut::new(),
-            reporter: Reporter::default(),
             subscription,
             inbox: self.inbox.clone(),
             events: self.events.clone(),

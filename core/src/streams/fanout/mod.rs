@@ -14,9 +14,9 @@
 //! queue. It joins the live queue under the same lock as its last read from the history, so that no
 //! message is skipped or duplicated.
 
-mod best_effort;
 mod inspection;
 mod replay;
+mod room;
 mod selected;
 mod send_queue;
 mod undelivered;
@@ -34,20 +34,24 @@ use std::vec;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::time::WallTime;
+use smalti_base::time::{Instant, WallTime};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::criteria::MissingFields;
 use smalti_messaging::streams::history;
+use smalti_messaging::streams::losses::Loss;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
+use smalti_messaging::streams::slow_consumers::{ReadState, RuleConfig, SlowConsumerRule};
 use tokio::sync::Notify;
 
+use self::room::Notices;
+pub(super) use self::room::{QueueStatus, SendWait};
 use self::selected::SelectedQueues;
 pub(super) use self::send_queue::PushError;
 use self::send_queue::{Cursor, SendQueue};
 use self::undelivered::Undelivered;
-use super::capacity::{Capacity, SMALL_BATCH_COUNT};
+use super::capacity::Capacity;
 use crate::encoder::MessageEncoder;
 
 /// The batch size of a writer in bytes. A batch ends with the segment that reaches this size.
@@ -76,21 +80,12 @@ pub(super) enum NextBatch {
     End,
 }
 
-/// Whether the queue can accept a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QueueStatus {
-    Free,
-    Full,
-    Offline,
-    Closed,
-}
-
 pub(super) struct Fanout {
     state: Mutex<FanoutState>,
     capacity: Capacity,
-    /// Notified when the queue becomes full, and not again until [`Fanout::examine`] finds that no
-    /// sender waits.
-    pub(super) full: Notify,
+    /// Notified when the queue has [notices](Self::take_notices), or the number of closing handles
+    /// has changed.
+    pub(super) worker: Arc<Notify>,
     /// Whether the senders that can wait must do so, even if the queue is online.
     is_held: AtomicBool,
 }
@@ -115,9 +110,14 @@ struct FanoutState {
     encoder: MessageEncoder,
     online: bool,
     closed: bool,
-    full_notified: bool,
-    /// The sequence number of the last message that had to wait for capacity.
-    refused: Option<u64>,
+    rule: SlowConsumerRule,
+    notices: Notices,
+    /// The result of `close`, once the drain has ended for the ordinary consumers.
+    result: Option<Result<(), Loss>>,
+    /// The last wait of the senders.
+    wait: Option<SendWait>,
+    /// The task that waits until a sender waits.
+    wait_watcher: Option<Waker>,
     fields: MissingFields,
     /// The task that waits until a message lacks a field.
     field_watcher: Option<Waker>,
@@ -137,6 +137,8 @@ impl Fanout {
         collects_undelivered: bool,
     ) -> Self {
         let capacity = capacity.into();
+        let notices = Notices::default();
+        let worker = notices.worker.clone();
         Self {
             state: Mutex::new(FanoutState {
                 all: SendQueue::new(false, segment_len),
@@ -152,13 +154,16 @@ impl Fanout {
                 online: false,
                 encoder: MessageEncoder::default(),
                 closed: false,
-                full_notified: false,
-                refused: None,
+                rule: SlowConsumerRule::new(RuleConfig::default()),
+                notices,
+                result: None,
+                wait: None,
+                wait_watcher: None,
                 fields: MissingFields::default(),
                 field_watcher: None,
             }),
             capacity,
-            full: Notify::new(),
+            worker,
             is_held: AtomicBool::new(false),
         }
     }
@@ -190,6 +195,11 @@ impl Fanout {
         self.is_held.load(Ordering::Acquire)
     }
 
+    pub(super) fn with_rule(self, config: RuleConfig) -> Self {
+        self.lock().rule = SlowConsumerRule::new(config);
+        self
+    }
+
     pub(super) fn with_encoder(self, encoder: MessageEncoder) -> Self {
         self.lock().encoder = encoder;
         self
@@ -208,11 +218,8 @@ impl Fanout {
         match state.room(self.capacity) {
             QueueStatus::Closed => return Err(PushError::Closed),
             QueueStatus::Offline if !force => return Err(PushError::Offline),
-            QueueStatus::Full if !force => {
-                self.notify_full(&mut state);
-                return Err(PushError::Full);
-            }
-            QueueStatus::Free | QueueStatus::Full | QueueStatus::Offline => {}
+            QueueStatus::Full(_) if !force => return Err(PushError::Full),
+            QueueStatus::Free | QueueStatus::Full(_) | QueueStatus::Offline => {}
         }
         state.send(message, wall)?;
         let wakers = state.idle_wakers();
@@ -232,6 +239,7 @@ impl Fanout {
         sender: u64,
         messages: &mut vec::IntoIter<D>,
         wall: impl Fn() -> WallTime,
+        now: impl FnOnce() -> Instant,
     ) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
         let mut wakers = Vec::new();
@@ -265,14 +273,19 @@ impl Fanout {
         if pushed.is_ready() {
             return pushed;
         }
-        ready!(self.poll_room(cx, sender))?;
+        ready!(self.poll_room(cx, sender, now))?;
         // Capacity has become available in the meantime.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 
     /// Polls until a message can be sent. `sender` is the id of the handle.
-    pub(super) fn poll_room(&self, cx: &Context<'_>, sender: u64) -> Poll<Result<(), PushError>> {
+    pub(super) fn poll_room(
+        &self,
+        cx: &Context<'_>,
+        sender: u64,
+        now: impl FnOnce() -> Instant,
+    ) -> Poll<Result<(), PushError>> {
         let mut state = self.lock();
         match state.room(self.capacity) {
             QueueStatus::Free if !self.is_held() => {
@@ -280,69 +293,67 @@ impl Fanout {
                 return Poll::Ready(Ok(()));
             }
             QueueStatus::Closed => return Poll::Ready(Err(PushError::Closed)),
-            QueueStatus::Full => self.notify_full(&mut state),
-            QueueStatus::Free | QueueStatus::Offline => {}
+            QueueStatus::Free | QueueStatus::Full(_) | QueueStatus::Offline => {}
         }
         state.senders.insert(sender, cx.waker().clone());
+        if state.current_wait().is_none() {
+            let sequence = state.next;
+            let since = now();
+            state.wait = Some(SendWait { sequence, since });
+            let watcher = state.wait_watcher.take();
+            drop(state);
+            watcher.into_iter().for_each(Waker::wake);
+        }
         Poll::Pending
     }
 
-    /// Polls until the writers have taken all queued messages. Best-effort subscriptions do not
-    /// count, and a closed queue is never ready.
-    pub(super) fn poll_taken(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
-        self.poll_until(cx, sender, |state| {
-            let mut awaited = state.cursors.values().filter(|it| !it.is_best_effort);
-            !state.closed && awaited.all(|cursor| state.backlog(cursor) == 0)
-        })
+    /// Polls until the producer has the result of `close`.
+    pub(super) fn poll_result(&self, cx: &Context<'_>, sender: u64) -> Poll<Result<(), Loss>> {
+        self.poll_until(cx, sender, |state| state.result)
     }
 
-    /// Polls until the queue is closed, and only best-effort subscriptions remain.
-    pub(super) fn poll_drained(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
-        self.poll_until(cx, sender, |state| {
-            state.closed && state.cursors.len() + state.readers.len() == state.best_effort.len()
-        })
+    /// Sets the result of `close`, unless there is one.
+    pub(super) fn set_result(&self, result: Result<(), Loss>) {
+        let mut state = self.lock();
+        state.result.get_or_insert(result);
+        let wakers = std::mem::take(&mut state.senders);
+        drop(state);
+        wakers.into_values().for_each(Waker::wake);
     }
 
-    fn poll_until(
+    fn poll_until<T>(
         &self,
         cx: &Context<'_>,
         sender: u64,
-        holds: fn(&FanoutState) -> bool,
-    ) -> Poll<()> {
+        check: impl FnOnce(&FanoutState) -> Option<T>,
+    ) -> Poll<T> {
         let mut state = self.lock();
-        if holds(&state) {
+        if let Some(value) = check(&state) {
             state.senders.remove(&sender);
-            return Poll::Ready(());
+            return Poll::Ready(value);
         }
         state.senders.insert(sender, cx.waker().clone());
         Poll::Pending
-    }
-
-    /// Returns the number of messages that a subscription has yet to take. In the history, this
-    /// includes the messages that its criteria do not match.
-    pub(super) fn backlog(&self, id: SubscriptionId) -> u64 {
-        let state = self.lock();
-        let position = state.readers.get(&id).and_then(|it| it.cursor.position());
-        let replayed = position.map(|next| state.next.saturating_sub(next));
-        let live = state.cursors.get(&id).map(|cursor| state.backlog(cursor));
-        live.or(replayed).unwrap_or(0)
     }
 
     /// Removes the waker of a handle.
     pub(super) fn remove_sender(&self, sender: u64) {
-        self.lock().senders.remove(&sender);
-    }
-
-    fn notify_full(&self, state: &mut FanoutState) {
-        state.refused = Some(state.next);
-        if !std::mem::replace(&mut state.full_notified, true) {
-            self.full.notify_one();
+        let mut state = self.lock();
+        state.senders.remove(&sender);
+        if state.senders.is_empty() {
+            state.wait = None;
         }
     }
 
     /// Adds a subscription, and returns the first sequence number that it receives or filters out.
     pub(super) fn subscribe(&self, id: SubscriptionId, criteria: Option<Criteria>) -> u64 {
-        self.lock().subscribe(id, criteria.map(Arc::new))
+        let mut state = self.lock();
+        let first = state.subscribe(id, criteria.map(Arc::new));
+        // The buffer of the new subscription has room.
+        let wakers = std::mem::take(&mut state.senders);
+        drop(state);
+        wakers.into_values().for_each(Waker::wake);
+        first
     }
 
     /// Ends a subscription after the messages that are currently queued for it.
@@ -356,11 +367,11 @@ impl Fanout {
             return;
         };
         send_queue.finish(cursor);
-        let waker = send_queue.idle.remove(&id);
+        let writer = send_queue.idle.remove(&id);
+        // The senders no longer wait for the buffer of this subscription.
+        let wakers = std::mem::take(&mut state.senders);
         drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        wakers.into_values().chain(writer).for_each(Waker::wake);
     }
 
     /// Removes a subscription and discards its queued messages.
@@ -368,6 +379,7 @@ impl Fanout {
         let mut state = self.lock();
         state.readers.remove(&id);
         state.best_effort.remove(&id);
+        state.rule.record(id, ReadState::Reading);
         let writer = state
             .parts(id)
             .and_then(|(send_queue, cursor, undelivered)| {
@@ -399,21 +411,22 @@ impl Fanout {
     ) -> Poll<NextBatch> {
         let mut state = self.lock();
         if let Some(taken) = state.take_from_history(id, limit, frames) {
+            // A subscription that has joined the live queue has room.
+            let wakers = std::mem::take(&mut state.senders);
+            drop(state);
+            wakers.into_values().for_each(Waker::wake);
             return Poll::Ready(taken);
         }
         let closed = state.closed;
-        // A sender can make room by shedding, once only best-effort subscriptions need a segment.
-        let can_shed = !state.best_effort.is_empty();
         let Some((send_queue, cursor, undelivered)) = state.parts(id) else {
             return Poll::Pending;
         };
         let messages = send_queue.take(cursor, limit, frames, undelivered);
         if messages > 0 {
-            if send_queue.release(undelivered) || can_shed {
-                let wakers = std::mem::take(&mut state.senders);
-                drop(state);
-                wakers.into_values().for_each(Waker::wake);
-            }
+            send_queue.release(undelivered);
+            let wakers = std::mem::take(&mut state.senders);
+            drop(state);
+            wakers.into_values().for_each(Waker::wake);
             return Poll::Ready(NextBatch::Segments(messages));
         }
         if closed || cursor.until.is_some() {
@@ -475,66 +488,10 @@ impl Fanout {
 }
 
 impl FanoutState {
-    fn room(&mut self, capacity: Capacity) -> QueueStatus {
-        if self.closed {
-            QueueStatus::Closed
-        } else if !self.online {
-            QueueStatus::Offline
-        } else if !self.is_full(capacity) {
-            QueueStatus::Free
-        } else {
-            self.shed_best_effort(capacity);
-            if self.is_full(capacity) {
-                QueueStatus::Full
-            } else {
-                QueueStatus::Free
-            }
-        }
-    }
-
-    /// Returns how many small messages can be enqueued before capacity must be checked again. The
-    /// caller must already have checked that one message fits.
-    fn unchecked_capacity(&self, capacity: Capacity) -> u64 {
-        let has_headroom = self.has_one_send_queue()
-            && capacity.has_room_for_small_batch(self.all.messages(), self.bytes());
-        if has_headroom { SMALL_BATCH_COUNT } else { 1 }
-    }
-
     /// Returns whether only the unfiltered send queue is in use, which is the common case and the
     /// fast path.
     fn has_one_send_queue(&self) -> bool {
         self.selected.is_empty() && self.undelivered.is_none()
-    }
-
-    /// Returns whether a send queue or the undelivered queue has reached the capacity.
-    fn is_full(&self, capacity: Capacity) -> bool {
-        if self.has_one_send_queue() {
-            return capacity.is_reached(self.all.load(), self.all.bytes());
-        }
-        let undelivered = self.undelivered.as_ref().map_or(0, Undelivered::len);
-        let longest = match self.selected.totals().long_queues {
-            0 => self.all.load().max(undelivered),
-            _ => u64::MAX,
-        };
-        capacity.is_reached(longest, self.bytes())
-    }
-
-    fn bytes(&self) -> usize {
-        if self.has_one_send_queue() {
-            return self.all.bytes();
-        }
-        let undelivered = self.undelivered.as_ref().map_or(0, Undelivered::bytes);
-        self.all.bytes() + undelivered + self.selected.totals().bytes
-    }
-
-    /// Returns the number of messages that a live subscription has yet to take.
-    fn backlog(&self, cursor: &Cursor) -> u64 {
-        let send_queue = self.send_queue(cursor.selected);
-        send_queue.map_or(0, |send_queue| send_queue.backlog(cursor))
-    }
-
-    fn send_queue(&self, selected: Option<usize>) -> Option<&SendQueue> {
-        selected.map_or(Some(&self.all), |number| self.selected.get(number))
     }
 
     fn subscribe(&mut self, id: SubscriptionId, criteria: Option<Arc<Criteria>>) -> u64 {
@@ -545,6 +502,7 @@ impl FanoutState {
         let send_queue = selected.and_then(|number| self.selected.get_mut(number));
         let cursor = Cursor {
             selected,
+            first: self.next,
             segment: send_queue.unwrap_or(&mut self.all).subscribe(self.next),
             until: None,
             is_best_effort: self.best_effort.contains(&id),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use smalti_base::time::WallTime;
 use smalti_messaging::streams::history::{Buffer, CatchUp, Cursor, HistoryLimits, RETAINED_MIN};
-use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::producer::{Input, SubscriptionId};
 use smalti_messaging::streams::{Criteria, StartAt};
 
 use super::{Fanout, FanoutState, NextBatch, ReplayingSubscription};
@@ -114,12 +114,13 @@ impl Fanout {
             reader.cursor.seek(next);
         }
     }
+}
 
+impl FanoutState {
     /// Moves a subscription from the live queue to the history until it has caught up.
-    pub(in super::super) fn switch_to_history(&self, id: SubscriptionId) {
-        let mut state = self.lock();
-        let end = state.next;
-        let Some((send_queue, cursor, undelivered)) = state.parts(id) else {
+    pub(super) fn switch_to_history(&mut self, id: SubscriptionId) {
+        let end = self.next;
+        let Some((send_queue, cursor, undelivered)) = self.parts(id) else {
             return;
         };
         let mut reader = ReplayingSubscription {
@@ -129,19 +130,11 @@ impl Fanout {
         if cursor.until.is_some() {
             reader.cursor.finish(end);
         }
-        // Wake the writer if it is idle. It may have emptied its queue since it was found to be
-        // lagging.
-        let writer = send_queue.idle.remove(&id);
         send_queue.unsubscribe(cursor, undelivered);
-        reader.criteria = state.forget(id);
-        state.readers.insert(id, reader);
-        let wakers = std::mem::take(&mut state.senders);
-        drop(state);
-        wakers.into_values().chain(writer).for_each(Waker::wake);
+        reader.criteria = self.forget(id);
+        self.readers.insert(id, reader);
     }
-}
 
-impl FanoutState {
     /// Takes the next batch from the history, and moves the subscription to the live queue once it
     /// has caught up. Returns `None` if the subscription is not reading from the history.
     pub(super) fn take_from_history(
@@ -155,6 +148,9 @@ impl FanoutState {
             return Some(NextBatch::End);
         };
         let (messages, next) = self.all.read_history(from, limit, frames);
+        if !self.all.history.as_ref()?.has_from(from) {
+            self.notices.push(Input::HistoryExceeded(id));
+        }
         let live = match reader
             .cursor
             .advance(self.all.history.as_ref()?, messages, next)

@@ -18,7 +18,6 @@ use super::send_queue::{PushError, SendQueue};
 /// The sum of the sizes of several send queues.
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueueTotals {
-    pub(super) messages: u64,
     pub(super) bytes: usize,
     /// The number of queues that have reached the message limit.
     pub(super) long_queues: usize,
@@ -54,16 +53,14 @@ impl SelectedQueues {
     fn size(&self, number: Option<usize>) -> QueueTotals {
         let queue = number.and_then(|number| self.get(number));
         queue.map_or_else(QueueTotals::default, |queue| QueueTotals {
-            messages: queue.messages(),
             bytes: queue.bytes(),
-            long_queues: self.capacity.is_long(queue.load()).into(),
+            long_queues: self.capacity.is_long(queue.messages()).into(),
         })
     }
 
     pub(super) fn totals(&self) -> QueueTotals {
         let borrowed = self.size(self.borrowed);
         QueueTotals {
-            messages: self.others.messages + borrowed.messages,
             bytes: self.others.bytes + borrowed.bytes,
             long_queues: self.others.long_queues + borrowed.long_queues,
         }
@@ -83,7 +80,6 @@ impl SelectedQueues {
             let borrowed = self.size(Some(number));
             self.borrowed = Some(number);
             self.others = QueueTotals {
-                messages: totals.messages - borrowed.messages,
                 bytes: totals.bytes - borrowed.bytes,
                 long_queues: totals.long_queues - borrowed.long_queues,
             };

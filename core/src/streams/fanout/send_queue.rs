@@ -11,6 +11,7 @@ use smalti_messaging::datum::EncodeError;
 use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, SegmentWriter};
+use smalti_messaging::streams::slow_consumers::SEGMENT_COST;
 
 use super::super::capacity::SMALL_MESSAGE_LEN;
 use super::undelivered::Undelivered;
@@ -42,6 +43,8 @@ impl From<DatumTooLarge> for PushError {
 pub(super) struct Cursor {
     /// The number of the send queue, if the subscription has criteria.
     pub(super) selected: Option<usize>,
+    /// The sequence number at which the subscription has joined the queue.
+    pub(super) first: u64,
     /// The number of the next segment to take.
     pub(super) segment: u64,
     /// The number of the segment before which the subscription ends, if the consumer is leaving.
@@ -66,10 +69,12 @@ pub(super) struct SendQueue {
     first_sealed: u64,
     sealed_bytes: usize,
     sealed_messages: u64,
-    /// The number of messages that were ever added to `sealed`.
-    sealed_total: u64,
-    /// The number of further messages that the queue accepts regardless of its length.
-    pub(super) extension: u64,
+    /// The totals of all segments that were ever added to `sealed`.
+    sealed_total: SegmentTotals,
+    /// The sequence number of the first message in the open segment.
+    open_first: u64,
+    /// The sequence number of the last message that was appended.
+    last_sent: Option<u64>,
     /// The sequence number before which every message is included in a segment or marked as
     /// skipped.
     covered: u64,
@@ -87,13 +92,32 @@ pub(super) struct SendQueue {
     pub(super) history: Option<Buffer>,
 }
 
+/// The messages that a subscription has yet to take.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Queued {
+    pub(super) messages: u64,
+    pub(super) bytes: usize,
+    /// See [`Backlog::oldest`](smalti_messaging::streams::slow_consumers::Backlog::oldest).
+    pub(super) oldest: Option<u64>,
+    /// The sequence number of the last message that was ever queued for the subscription.
+    pub(super) last_sent: Option<u64>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct SegmentTotals {
+    messages: u64,
+    bytes: u64,
+}
+
 struct SealedSegment {
     head: Bytes,
     /// The last message, if it was not copied into `head`.
     tail: Option<Bytes>,
     count: u32,
-    /// The number of messages in all earlier segments.
-    preceding: u64,
+    /// The sequence number of the first message.
+    first: u64,
+    /// The totals of all earlier segments.
+    preceding: SegmentTotals,
     /// The number of subscriptions that have not taken the segment.
     pending_readers: usize,
     /// Whether any subscription has taken the segment, other than a best-effort one.
@@ -130,8 +154,9 @@ impl SendQueue {
             first_sealed: 0,
             sealed_bytes: 0,
             sealed_messages: 0,
-            sealed_total: 0,
-            extension: 0,
+            sealed_total: SegmentTotals::default(),
+            open_first: 0,
+            last_sent: None,
             covered: 0,
             longest: 0,
             receivers: 0,
@@ -163,19 +188,9 @@ impl SendQueue {
         self.sealed_messages + u64::from(open)
     }
 
-    /// Returns the number of messages that count towards the capacity.
-    pub(super) fn load(&self) -> u64 {
-        if self.extension > 0 {
-            0
-        } else {
-            self.messages()
-        }
-    }
-
+    /// Returns the size in bytes of the segments that some subscription has not taken.
     pub(super) fn bytes(&self) -> usize {
-        let open = self.awaited().map_or(0, SegmentWriter::len);
-        let backlog = self.history.as_ref().and_then(Buffer::backlog).unwrap_or(0);
-        self.sealed_bytes + open + backlog as usize
+        self.sealed_bytes + self.awaited().map_or(0, |open| open.len() + SEGMENT_COST)
     }
 
     /// Returns the open segment, unless only the history needs it.
@@ -188,17 +203,27 @@ impl SendQueue {
         self.first_sealed + self.sealed.len() as u64
     }
 
-    /// Returns the number of messages that a subscription has yet to take.
-    pub(super) fn backlog(&self, cursor: &Cursor) -> u64 {
+    /// Returns the messages that a subscription has yet to take.
+    pub(super) fn backlog(&self, cursor: &Cursor) -> Queued {
         let preceding = |index| {
             self.sealed
                 .get(index)
                 .map_or(self.sealed_total, |it| it.preceding)
         };
-        let open = self.awaited().filter(|_| cursor.until.is_none());
+        let open = self.awaited();
+        let open = open.filter(|it| cursor.until.is_none() && !it.is_empty());
         let left = self.left(cursor);
-        preceding(left.end) - preceding(left.start)
-            + u64::from(open.map_or(0, SegmentWriter::count))
+        let start = preceding(left.start);
+        let end = preceding(left.end);
+        let open_bytes = open.map_or(0, |open| open.len() + SEGMENT_COST);
+        let sealed = self.sealed.range(left).next();
+        Queued {
+            messages: end.messages - start.messages
+                + u64::from(open.map_or(0, SegmentWriter::count)),
+            bytes: (end.bytes - start.bytes) as usize + open_bytes,
+            oldest: sealed.map(|it| it.first).or(open.map(|_| self.open_first)),
+            last_sent: self.last_sent.filter(|last| *last >= cursor.first),
+        }
     }
 
     /// Appends the message that `encode` writes, with the given sequence number.
@@ -219,7 +244,7 @@ impl SendQueue {
             return Err(error);
         }
         self.covered = sequence + 1;
-        self.extension = self.extension.saturating_sub(1);
+        self.last_sent = Some(sequence);
         // The estimate decays slowly, so that one large message does not cause large blocks
         // permanently.
         self.longest = (len - before).max(self.longest - self.longest / 64);
@@ -246,7 +271,7 @@ impl SendQueue {
         let count = open.count();
         self.open = None;
         self.covered = sequence + 1;
-        self.extension = self.extension.saturating_sub(1);
+        self.last_sent = Some(sequence);
         self.push_sealed(count, Some(encoded));
         Ok(())
     }
@@ -269,6 +294,7 @@ impl SendQueue {
         }
         if self.open.is_none() {
             self.reserve_block();
+            self.open_first = sequence;
         }
         let block = &mut self.block;
         // The writer stays in `self.open` during encoding, so that earlier messages survive a
@@ -380,13 +406,16 @@ impl SendQueue {
             head,
             tail,
             count,
+            first: self.open_first,
             preceding: self.sealed_total,
             pending_readers: self.receivers,
             taken: false,
         };
-        self.sealed_bytes += sealed.len();
+        let bytes = sealed.len() + SEGMENT_COST;
+        self.sealed_bytes += bytes;
         self.sealed_messages += u64::from(count);
-        self.sealed_total += u64::from(count);
+        self.sealed_total.messages += u64::from(count);
+        self.sealed_total.bytes += bytes as u64;
         self.sealed.push_back(sealed);
     }
 
@@ -520,34 +549,8 @@ impl SendQueue {
         messages
     }
 
-    /// Lets the best-effort subscriptions with these `cursors` skip the oldest segments, as long as
-    /// no other subscription has yet to take them.
-    pub(super) fn shed(
-        &mut self,
-        cursors: &mut [(SubscriptionId, Cursor)],
-        undelivered: &mut Option<Undelivered>,
-    ) {
-        if cursors.len() == self.cursors {
-            self.seal();
-        }
-        while let Some(front) = self.sealed.front_mut() {
-            let first = self.first_sealed;
-            let is_pending = |it: &Cursor| it.segment == first && it.until != Some(first);
-            let pending = cursors.iter().filter(|(_, it)| is_pending(it));
-            if pending.count() != front.pending_readers {
-                return;
-            }
-            front.pending_readers = 0;
-            for (_, cursor) in cursors.iter_mut().filter(|(_, it)| is_pending(it)) {
-                cursor.segment += 1;
-            }
-            self.release(undelivered);
-        }
-    }
-
-    /// Releases the segments that no subscription needs, and returns whether there were any.
-    pub(super) fn release(&mut self, undelivered: &mut Option<Undelivered>) -> bool {
-        let mut released = false;
+    /// Releases the segments that no subscription needs.
+    pub(super) fn release(&mut self, undelivered: &mut Option<Undelivered>) {
         while let Some(front) = self.sealed.front()
             && front.pending_readers == 0
         {
@@ -558,12 +561,10 @@ impl SendQueue {
                     .messages(self.selected)
                     .for_each(|(sequence, message)| undelivered.dropped(sequence, message));
             }
-            self.sealed_bytes -= front.len();
+            self.sealed_bytes -= front.len() + SEGMENT_COST;
             self.sealed_messages -= u64::from(front.count);
             self.sealed.pop_front();
             self.first_sealed += 1;
-            released = true;
         }
-        released
     }
 }

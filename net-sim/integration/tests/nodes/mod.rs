@@ -53,6 +53,8 @@ mod sockets;
 #[cfg(feature = "long")]
 mod stalled_peers;
 #[cfg(feature = "long")]
+mod stream_bursts;
+#[cfg(feature = "long")]
 mod stream_close;
 #[cfg(feature = "long")]
 mod stream_positions;

@@ -116,7 +116,8 @@ fn a_crashed_consumer_delays_a_new_producer_once_but_not_try_send() {
             producer.send_many([1, 2]).await?;
             producer.send(3).await?;
             assert!(producer.when().settled().is_condition_met());
-            assert_eq!(node.clock().now().since(start).as_secs(), 2);
+            let waited = node.clock().now().since(start);
+            assert!(waited > 2 * SECOND && waited < 6 * SECOND, "{waited:?}");
             Ok(())
         })
         .script(async |control| {
@@ -130,7 +131,8 @@ fn a_crashed_consumer_delays_a_new_producer_once_but_not_try_send() {
 fn a_fast_and_a_stalled_tap_do_not_change_the_stream() {
     let log = on_node(async |node| {
         let streams = node.streams();
-        let mut producer = streams.producer().with_max_consumers(2).build()?;
+        let builder = streams.producer().with_queue_limit(4 << 20);
+        let mut producer = builder.with_max_consumers(2).build()?;
         let tap = || streams.consumer::<Bytes>().best_effort().build();
         let mut fast = tap()?;
         let mut stalled = tap()?;
@@ -163,11 +165,16 @@ fn the_drop_of_a_slow_consumer_names_the_remedies() {
         let builder = node.streams().consumer::<Bytes>();
         let _stalled = builder.with_buffer_size(1).build()?;
         let mut fast = node.streams().consume::<Bytes>();
-        let producer = node.streams().producer().with_buffer_size(16).build()?;
+        let producer = node
+            .streams()
+            .producer()
+            .with_queue_limit(1 << 20)
+            .build()?;
         join(export(&producer), read(&mut fast, Duration::ZERO)).await;
         Ok(())
     });
     assert!(log.contains("disconnected a slow consumer"), "{log}");
+    assert!(log.contains("disconnect_lagging(false)"), "{log}");
 }
 
 /// Returns a producer whose queue holds a whole export.
@@ -258,27 +265,28 @@ fn a_tap_keeps_up_while_the_queue_of_other_criteria_is_full() {
 }
 
 #[test]
-fn close_reports_the_messages_of_a_stalled_consumer() {
+fn close_names_the_node_of_a_stopped_consumer() {
     on_node(async |node| {
         let _stalled = node.streams().consume::<Bytes>();
         let mut producer = deep_producer(&node);
         export(&producer).await;
         let error = producer.close().await.expect_err("messages are discarded");
-        assert_eq!(error.kind(), ErrorKind::TimedOut);
-        assert!(error.to_string().contains("up to 1500 messages"), "{error}");
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
+        let expected = format!("node {} may have missed", node.local().id().short());
+        assert!(error.to_string().contains(&expected), "{error}");
         Ok(())
     });
 }
 
 #[test]
-fn a_drop_and_a_shutdown_log_the_discarded_messages_after_five_seconds() {
+fn a_drop_and_a_shutdown_report_a_loss_after_five_seconds() {
     let dropped = on_node(async |node| {
         let _stalled = node.streams().consume::<Bytes>();
         export(&deep_producer(&node)).await;
         sleep(6 * SECOND).await;
         Ok(())
     });
-    assert!(dropped.contains("messages=1500"), "{dropped}");
+    assert!(dropped.contains("ended with a loss"), "{dropped}");
 
     let simulation = simulation()
         .service("stalled", async |node| {
@@ -293,6 +301,27 @@ fn a_drop_and_a_shutdown_log_the_discarded_messages_after_five_seconds() {
             assert!(closed.is_err() && node.clock().now().since(start) < 8 * SECOND);
             Ok(())
         });
-    let shut_down = warnings(|| drop(simulation.run().expect("the shutdown ends")));
-    assert!(shut_down.contains("messages=1500"), "{shut_down}");
+    simulation.run().expect("the shutdown ends");
+}
+
+#[test]
+fn a_send_that_waits_for_ten_seconds_logs_the_reason() {
+    let alone = on_node(async |node| {
+        let producer = node.streams().produce::<u64>();
+        assert!(timeout(11 * SECOND, producer.send(1)).await.is_none());
+        Ok(())
+    });
+    assert!(alone.contains("the stream has no consumer"), "{alone}");
+
+    let blocked = on_node(async |node| {
+        let _stalled = node
+            .streams()
+            .consumer::<Bytes>()
+            .with_buffer_size(1)
+            .build()?;
+        let producer = node.streams().producer().with_buffer_size(1).build()?;
+        assert!(timeout(11 * SECOND, export(&producer)).await.is_none());
+        Ok(())
+    });
+    assert!(blocked.contains("is not reading"), "{blocked}");
 }

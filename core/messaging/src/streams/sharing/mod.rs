@@ -6,7 +6,7 @@
 //! If no consumer has room for more frames, the node stops reading, and the transport applies
 //! backpressure. If only some consumers have no room, the node continues to read, and pauses their
 //! channels. Their messages then stay in the producer's queue, and its
-//! [lag detection](super::lag) applies.
+//! [rule for slow consumers](super::slow_consumers) applies.
 
 #[cfg(test)]
 mod tests;
@@ -19,8 +19,8 @@ use smalti_base::mutant;
 use smalti_base::wire::{Chunks, CloseCode};
 
 use super::interest::Invitation;
-use super::lag::Report;
 use super::segment::{SegmentError, has_messages, marker, parse_marker};
+use super::slow_consumers::ReadState;
 use super::{Marker, SubscribeFrom};
 
 /// The number of buffered bytes at which a channel has no room.
@@ -53,8 +53,8 @@ pub enum Request {
     Leave(ChannelId),
     /// Ends a channel immediately, or acknowledges its end.
     Close(ChannelId),
-    /// Reports the reads of a channel's consumer.
-    Report(ChannelId, Report),
+    /// Reports that the application of a channel's consumer has stopped, or reads again.
+    Report(ChannelId, ReadState),
     /// Invites the node's consumers. A new producer sends this as the only request of a stream that
     /// it has opened, and the node answers by finishing the stream.
     Invite(Box<Invitation>),
@@ -138,7 +138,7 @@ impl Demultiplexer {
     }
 
     /// Sends a report, which replaces any report that has not been sent yet.
-    pub fn report(&mut self, id: ChannelId, report: Report) {
+    pub fn report(&mut self, id: ChannelId, report: ReadState) {
         self.request(Request::Report(id, report));
     }
 
@@ -274,10 +274,8 @@ pub struct ChannelState {
     is_finished: bool,
     /// Whether the consumer is unsubscribing gracefully.
     pub is_leaving: bool,
-    /// A counter that increases whenever bytes are written.
-    pub written: u64,
     /// The consumer's latest report.
-    pub report: Report,
+    pub report: ReadState,
 }
 
 impl ChannelState {
@@ -364,6 +362,11 @@ impl Multiplexer {
         self.channels.get(&id).copied()
     }
 
+    /// Returns the open channels.
+    pub fn ids(&self) -> impl Iterator<Item = ChannelId> {
+        self.channels.keys().copied()
+    }
+
     /// Returns whether there are no open channels.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -381,13 +384,6 @@ impl Multiplexer {
         if let Some(channel) = self.channels.get_mut(&id).filter(|it| !it.is_finished) {
             channel.is_writing = true;
             self.queued.entry(id).or_default().extend(chunks);
-        }
-    }
-
-    /// Queues a probe, unless the channel has a backlog. Probes therefore do not accumulate.
-    pub fn probe(&mut self, id: ChannelId) {
-        if self.state(id).is_some_and(|it| it.is_ready()) {
-            self.push(id, [marker(0, &Marker::Probe)]);
         }
     }
 
@@ -471,13 +467,6 @@ impl Multiplexer {
             }
         }
         round
-    }
-
-    /// Records that the transport has accepted some bytes for `recipients`.
-    pub fn progressed(&mut self, recipients: &BTreeSet<ChannelId>) {
-        for id in recipients {
-            self.channels.entry(*id).and_modify(|it| it.written += 1);
-        }
     }
 
     /// Records that a channel's frames of the last round have been written.

@@ -1,0 +1,154 @@
+//! Tests the examples of the book's section on slow consumers, with the default sizes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::SinkExt;
+use futures_util::future::join;
+use serde::{Deserialize, Serialize};
+use smalti_core::streams::{Consumer, ProducerBuilder, Retention};
+use smalti_core::{Criteria, Network};
+use smalti_sim::faults::LinkFaults;
+use smalti_sim::{Simulation, sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MESSAGE_LEN: usize = 100_000;
+const MESSAGES_PER_MB: usize = 10;
+
+#[derive(Serialize, Deserialize)]
+struct Chunk {
+    topic: String,
+    data: Bytes,
+}
+
+/// A burst to a consumer behind a link of 2 MB/s, and to a consumer on the producer's node.
+#[derive(Clone, Copy)]
+struct Burst {
+    len_mb: usize,
+    configure: fn(ProducerBuilder<Chunk>) -> ProducerBuilder<Chunk>,
+    /// The topic of the local consumer. The burst has the topic `busy`.
+    local_topic: &'static str,
+    /// The time for which the remote consumer does not read after its first message.
+    pause: Duration,
+    is_lossy: bool,
+}
+
+const BURST: Burst = Burst {
+    len_mb: 160,
+    configure: |builder| builder,
+    local_topic: "busy",
+    pause: Duration::ZERO,
+    is_lossy: false,
+};
+
+fn consumer(node: &Network, topic: &str) -> Consumer<Chunk> {
+    let criteria = Criteria::field("topic").is(topic);
+    let builder = node.streams().consumer().with_criteria(criteria);
+    builder.build().expect("the node is running")
+}
+
+/// Reads until no message arrives for 20 s, and returns the number of messages.
+async fn read(consumer: &mut Consumer<Chunk>, mut pause: Duration) -> usize {
+    let mut count = 0;
+    while timeout(20 * SECOND, consumer.recv()).await.is_some() {
+        count += 1;
+        sleep(std::mem::take(&mut pause)).await;
+    }
+    count
+}
+
+impl Burst {
+    fn run(self) {
+        let messages = self.len_mb * MESSAGES_PER_MB;
+        let simulation = Simulation::new(1)
+            .with_production_settings()
+            .duration(600 * SECOND)
+            .host("remote", move |node| async move {
+                let count = read(&mut consumer(&node, "busy"), self.pause).await;
+                assert_eq!(count < messages, self.is_lossy, "{count} of {messages}");
+                Ok(())
+            })
+            .host("job", move |node| async move {
+                let mut local = consumer(&node, self.local_topic);
+                sleep(5 * SECOND).await;
+                let mut producer = (self.configure)(node.streams().producer()).build()?;
+                let sending = async {
+                    let chunk = |_| Chunk {
+                        topic: "busy".to_owned(),
+                        data: vec![1; MESSAGE_LEN].into(),
+                    };
+                    producer.send_many((0..messages).map(chunk)).await?;
+                    producer.close().await
+                };
+                let (closed, count) = join(sending, read(&mut local, Duration::ZERO)).await;
+                assert_eq!(
+                    count,
+                    if self.local_topic == "busy" {
+                        messages
+                    } else {
+                        0
+                    }
+                );
+                assert_eq!(closed.is_err(), self.is_lossy, "{closed:?}");
+                if let Err(error) = closed {
+                    let local = node.local().id().short().to_string();
+                    let error = error.to_string();
+                    assert!(
+                        error.contains("too slow") && !error.contains(&local),
+                        "{error}"
+                    );
+                }
+                Ok(())
+            })
+            .script(async |control| {
+                let mut link = LinkFaults::constant(Duration::from_millis(2));
+                link.bandwidth = Some(2_000_000);
+                control.path("job", "remote", link);
+            });
+        simulation
+            .run()
+            .expect("the burst has the documented result");
+    }
+}
+
+#[test]
+fn a_burst_below_the_limit_arrives() {
+    Burst {
+        len_mb: 40,
+        ..BURST
+    }
+    .run();
+}
+
+#[test]
+fn a_burst_beyond_the_limit_disconnects_the_slower_consumer() {
+    Burst {
+        is_lossy: true,
+        ..BURST
+    }
+    .run();
+}
+
+#[test]
+fn a_burst_beyond_the_limit_arrives_beside_an_idle_topic() {
+    Burst {
+        local_topic: "idle",
+        ..BURST
+    }
+    .run();
+}
+
+#[test]
+fn a_burst_beyond_the_limit_arrives_if_the_producer_waits_or_has_a_history() {
+    Burst {
+        configure: |builder| builder.disconnect_lagging(false),
+        pause: 15 * SECOND,
+        ..BURST
+    }
+    .run();
+    Burst {
+        configure: |builder| builder.with_history(Retention::default().max_bytes(200 << 20)),
+        ..BURST
+    }
+    .run();
+}
