@@ -3,8 +3,6 @@
 //! Several defects need three or four particular steps in a row, and a long wait. Random steps
 //! rarely form such a sequence, so a seed can also select one *episode* with random details.
 
-use std::time::Duration;
-
 use super::actions::{ARGUMENTS, Argument, FunctionCall, NodeAction, StepAction, StreamCall};
 use super::generator::{Dice, FAULTS};
 use super::world::{NodeSettings, Subject, WorldSetup, WorldStep};
@@ -33,7 +31,7 @@ pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> 
         bandwidth: dice
             .percent(15)
             .then_some(if is_stream { 400_000 } else { 50_000 }),
-        queue_limit: (is_stream && dice.percent(85) && false).then_some(limit),
+        queue_limit: (is_stream && dice.percent(85)).then_some(limit),
         uses_mdns: dice.percent(15),
         is_diskless: dice.percent(70),
         has_lowered_limits: dice.percent(30),
@@ -244,13 +242,13 @@ impl StepWriter<'_> {
         let node = self.node();
         let handler = self.other_node(node);
         let calls = [Call, CallRemote, CallMany, CallLarge, Stream];
-        let is_long = |it: Duration| it > Duration::from_secs(9);
+
         match self.dice.below(100) {
             // A call meets the close of an idle connection.
             0..15 => {
                 self.add_function(handler, &[Serve]);
                 self.add_function(node, &[CallRemote, Stream, Stream, Stream]);
-                self.add_if(node, PAUSE, |it| is_long(it.pause()));
+                self.add_if(node, PAUSE, |it| it.pause().as_secs() >= 9);
                 self.add_function(node, &calls);
             }
             // Calls meet the shutdown of their handler.
@@ -268,7 +266,9 @@ impl StepWriter<'_> {
                 self.add_function(handler, &[Serve]);
                 self.add_function(node, &calls);
                 let freeze = StepAction::Node(NodeAction::Freeze);
-                self.add_if(node, freeze, |it| it.outage().is_some_and(is_long));
+                self.add_if(node, freeze, |it| {
+                    it.outage().is_some_and(|it| it.as_secs() > 10)
+                });
                 self.add_function(node, &calls);
             }
             // A handler crashes, and stays down.

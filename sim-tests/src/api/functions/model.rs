@@ -163,19 +163,14 @@ impl Journal {
         let is_own = fault.node == self.process(call.process).node;
         let mut handlers = self.functions.handlers.iter();
         let is_of_handler = handlers.any(|it| self.process(it.process).node == fault.node);
-        let aftermath = match fault.action {
+        let period = match fault.action {
             NodeAction::Shutdown => return false,
             NodeAction::Crash if is_own => return false,
             // The node knows that its peers have closed their connections.
-            NodeAction::Freeze if is_own && fault.period.length() > LONG_FREEZE => Duration::ZERO,
-            _ => FAILOVER,
+            NodeAction::Freeze if is_own && fault.period.length() > LONG_FREEZE => fault.period,
+            _ => fault.period.extended(FAILOVER),
         };
-        let period = fault.period.from.until(fault.period.until);
-        let period = if aftermath.is_zero() {
-            period
-        } else {
-            period.extended(aftermath)
-        };
+
         (is_own || is_of_handler) && period.overlaps(call.period)
     }
 
@@ -193,6 +188,16 @@ impl Journal {
         windows + self.setup.bandwidth.map_or(Duration::ZERO, at_bandwidth)
     }
 
+    /// Returns whether two calls can use the same path, in either direction.
+    fn may_share_path(&self, call: &RpcRecord, other: &RpcRecord) -> bool {
+        let node = |process| self.process(process).node;
+        let serves = |it: &RpcRecord| {
+            let mut handlers = self.functions.handlers.iter();
+            handlers.any(|handler| node(handler.process) == node(it.process))
+        };
+        node(call.process) == node(other.process) || (serves(call) && serves(other))
+    }
+
     /// Returns whether a known handler had enough time for `call` and the calls in its way.
     fn could_succeed(&self, call: &RpcRecord) -> bool {
         let round_trip = self.setup.longest_round_trip();
@@ -205,7 +210,10 @@ impl Journal {
         let mut needed = CALL_ROUND_TRIPS * round_trip + occupation(call);
         for other in &self.functions.calls {
             if other.period.extended(round_trip).overlaps(call.period) {
-                needed += self.transfer_time(other);
+                let holds_slot = is_streamed(other) && has(HandlerKind::OneSlot);
+                if holds_slot || self.may_share_path(call, other) {
+                    needed += self.transfer_time(other);
+                }
                 if is_streamed(other) != is_streamed(call) || std::ptr::eq(other, call) {
                     continue;
                 }

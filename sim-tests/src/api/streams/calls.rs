@@ -117,6 +117,9 @@ impl AppProcess {
         }
         let settings = ProducerSettings::of(argument);
         let mut builder = self.network.streams().producer::<WorldMessage>();
+        if let Some(bytes) = self.run.setup.queue_limit {
+            builder = builder.with_queue_limit(bytes);
+        }
         if settings.has_history() {
             builder = builder.with_history(Retention::default());
         } else if !settings.needs_consumer {
