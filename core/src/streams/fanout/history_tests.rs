@@ -207,7 +207,7 @@ proptest! {
                     }
                     *is_connected = !*is_connected;
                 }
-                HistoryStep::SwitchToHistory(n) => fanout.switch_to_history(consumers[n].id),
+                HistoryStep::SwitchToHistory(n) => fanout.lock().switch_to_history(consumers[n].id),
                 HistoryStep::Wait(millis) => now = now + Duration::from_millis(millis),
             }
             for consumer in &mut consumers {

@@ -5,10 +5,11 @@ use proptest::prelude::*;
 use smalti_base::wire::FrameBuffer;
 use smalti_messaging::datum::{EncodeError, Raw};
 use smalti_messaging::streams::history::BLOCK_LEN;
+use smalti_messaging::streams::producer::Input;
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment};
+use smalti_messaging::streams::slow_consumers::QUEUE_LIMIT;
 
 use super::*;
-use crate::streams::capacity::BYTES_MAX;
 use crate::streams::wakes::counting_waker;
 
 fn id(n: u64) -> SubscriptionId {
@@ -125,52 +126,30 @@ fn an_idle_writer_is_woken_once_for_many_messages() {
 }
 
 #[test]
-fn a_full_queue_blocks_only_if_a_message_waits_and_can_be_extended() {
-    let fanout = online(3);
-    fanout.subscribe(id(0), None);
-    (0..3).for_each(|_| push(&fanout, "x").unwrap());
-    assert_eq!(fanout.examine(), None);
-    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
-    assert_eq!(fanout.examine(), Some(vec![(id(0), true)]));
-    fanout.extend(id(0), 2);
-    (0..2).for_each(|_| push(&fanout, "x").unwrap());
-    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
-}
-
-#[test]
-fn the_slowest_consumer_fills_the_queue_until_it_unsubscribes() {
+fn senders_wait_only_while_every_buffer_is_full() {
     let fanout = online(3);
     fanout.subscribe(id(0), None);
     fanout.subscribe(id(1), None);
     (0..3).for_each(|_| push(&fanout, "x").unwrap());
     assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
-    assert_eq!(take(&fanout, id(0)).len(), 3);
-    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
-    assert_eq!(fanout.examine(), Some(vec![(id(0), false), (id(1), true)]));
     let (wakes, waker) = counting_waker();
-    assert!(
-        fanout
-            .poll_room(&Context::from_waker(&waker), 0)
-            .is_pending()
-    );
-    fanout.unsubscribe(id(1));
+    let room = fanout.poll_room(&Context::from_waker(&waker), 0, || Instant::ZERO);
+    assert!(room.is_pending());
+    assert_eq!(take(&fanout, id(0)).len(), 3);
     assert_eq!(wakes.count(), 1);
-    assert_eq!(fanout.examine(), None);
-    push(&fanout, "x").unwrap();
-    assert_eq!(take(&fanout, id(0)), [(3, Bytes::from_static(b"x"))]);
+    (0..3).for_each(|_| push(&fanout, "x").unwrap());
+    assert!(matches!(push(&fanout, "x"), Err(PushError::Full)));
+    assert_eq!(take(&fanout, id(1)).len(), 6);
 }
 
 #[test]
-fn the_byte_limit_fills_the_queue() {
+fn a_buffer_is_full_at_a_quarter_of_the_limit() {
     let fanout = online(1_000);
     fanout.subscribe(id(0), None);
-    let long = Bytes::from(vec![7; DATUM_LEN_MAX]);
-    let mut taken = 0;
-    while push(&fanout, long.clone()).is_ok() {
-        taken += 1;
-    }
-    assert_eq!(taken, BYTES_MAX / DATUM_LEN_MAX);
-    assert_eq!(take(&fanout, id(0)).len(), taken);
+    let long = Bytes::from(vec![7; QUEUE_LIMIT / 16]);
+    (0..4).for_each(|_| push(&fanout, long.clone()).unwrap());
+    assert!(matches!(push(&fanout, long), Err(PushError::Full)));
+    assert_eq!(take(&fanout, id(0)).len(), 4);
 }
 
 #[test]
@@ -286,7 +265,7 @@ fn a_panicking_encoder_does_not_affect_other_messages() {
         (1, Bytes::from_static(b"two")),
     ];
     assert_eq!(take(&fanout, id(0)), expected);
-    assert_eq!(fanout.examine(), None);
+    assert_eq!(fanout.lock().all.messages(), 0);
 }
 
 #[test]
@@ -317,7 +296,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(smalti_base::by_tier(32, 256)))]
 
     /// Each subscription receives, in order, every message that was sent while it was subscribed.
-    /// The queue never exceeds its capacity.
+    /// Senders wait exactly if every buffer is full.
     #[test]
     fn every_subscription_receives_all_messages_in_order(steps in prop::collection::vec(
         prop_oneof![
@@ -334,7 +313,7 @@ proptest! {
         for step in steps {
             match step {
                 FanoutStep::Push(len) => {
-                    let behind = positions.values().map(|position| sent - position.next()).max();
+                    let behind = positions.values().map(|position| sent - position.next()).min();
                     let pushed = push(&fanout, vec![sent as u8; len]);
                     prop_assert_eq!(pushed.is_ok(), behind.unwrap_or(0) < 16);
                     sent += u64::from(pushed.is_ok());
@@ -519,21 +498,24 @@ fn a_message_is_encoded_once_if_any_criteria_match_and_otherwise_never() {
 }
 
 #[test]
-fn only_subscriptions_of_the_longest_send_queue_are_reported_as_blocking() {
-    let fanout = online(3);
-    fanout.subscribe(id(0), None);
-    fanout.subscribe(id(1), prefix_filter("a"));
-    push(&fanout, "a").unwrap();
-    assert_eq!(take(&fanout, id(0)).len(), 1);
-    for _ in 0..2 {
-        push(&fanout, "a").unwrap();
-        assert_eq!(take(&fanout, id(0)).len(), 1);
-    }
+fn the_limit_evicts_a_subscription_only_if_it_holds_back_another_one() {
+    let fanout = online(1_000).with_rule(RuleConfig {
+        limit: 10_000,
+        ..RuleConfig::default()
+    });
+    fanout.subscribe(id(0), prefix_filter("a"));
+    fanout.subscribe(id(1), prefix_filter("b"));
+    let long = "a".repeat(1_000);
+    while push(&fanout, long.clone()).is_ok() {}
+    assert_eq!(fanout.take_notices(), [], "the other topic is idle");
+
+    fanout
+        .push(&Raw("b".into()), true, WallTime::default)
+        .unwrap();
     assert!(matches!(push(&fanout, "b"), Err(PushError::Full)));
-    assert_eq!(fanout.examine(), Some(vec![(id(0), false), (id(1), true)]));
-    assert_eq!(take_selected(&fanout, id(1)).0.len(), 3);
+    assert_eq!(take_selected(&fanout, id(1)).0.len(), 1);
     push(&fanout, "b").unwrap();
-    assert_eq!(take_selected(&fanout, id(1)).0.len(), 0);
+    assert_eq!(fanout.take_notices(), [Input::Evicted(id(0))]);
 }
 
 #[test]
@@ -636,7 +618,7 @@ fn a_batch_is_enqueued_as_capacity_becomes_available() {
     let mut left = all.into_iter();
     let (wakes, waker) = counting_waker();
     let cx = Context::from_waker(&waker);
-    let mut push = || fanout.poll_push_many(&cx, 1, &mut left, WallTime::default);
+    let mut push = || fanout.poll_push_many(&cx, 1, &mut left, WallTime::default, || Instant::ZERO);
     let take = || take(&fanout, id(1)).len();
     assert!(push().is_pending());
     assert_eq!(take(), 100);

@@ -110,8 +110,6 @@ fn a_slow_channel_is_paused_until_it_reads(mut ends: Ends) {
     }
     assert!(ends.consumers.has_room() && ends.is_ready(fast));
     while !ends.is_ready(slow) {
-        // A probe would fail the final read.
-        ends.producer.probe(slow);
         ends.consumers.take(slow).unwrap();
         ends.exchange();
     }
