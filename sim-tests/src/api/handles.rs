@@ -348,6 +348,7 @@ impl AppProcess {
                     _ => TypedHandle::Locks(request.writer(builder).await?),
                 }
             }
+            Subject::Stream | Subject::Functions => unreachable!("these worlds open no group"),
         })
     }
 

@@ -65,8 +65,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EarlyAttemptRestricts
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
-        | Mutant::KnownConsumersNotAwaited
-        | Mutant::SoleSlowConsumerDropped
         | Mutant::BatchAppliedInPart
         | Mutant::StateNotPublished
         | Mutant::ResumedWatchSkipsChange
@@ -157,13 +155,19 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LostCallRetried
         | Mutant::WithdrawnCallNotStarted
         | Mutant::UnansweredCallNotStarted
-        | Mutant::CallReadAfterClose
+        | Mutant::GoAwayEndsCalls
+        | Mutant::GoAwayNotAwaited
+        | Mutant::GoAwayOvertakesCall
+        | Mutant::ConnectedAfterDrain
+        | Mutant::PausedConnectionUsed
+        | Mutant::RelayNotAwaited
+        | Mutant::UptimeFromWallClock
         | Mutant::FailedFetchNotCancelled
         | Mutant::ExpiredCallWritten
         | Mutant::CallWrittenWithoutTicket
         | Mutant::CallIdReused
-        | Mutant::SlowTransferExpires
-        | Mutant::SlowTransferRetained
+        | Mutant::ReplyRetainsSlot
+        | Mutant::NodeLimitIgnored
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected
@@ -184,6 +188,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::FailedReleaseForgotten
         | Mutant::LeaseOutlivesGeneration
         | Mutant::LeaseCommandUnbounded
+        | Mutant::KnownConsumersNotAwaited
+        | Mutant::SoleSlowConsumerDropped
         | Mutant::PendingSubscriptionCancelled
         | Mutant::JoinsQueueBeforeCaughtUp
         | Mutant::AlternativeNotIndexed
