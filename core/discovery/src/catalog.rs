@@ -44,8 +44,8 @@ pub struct Catalog {
     max_rtt: Option<Duration>,
     /// The age at which an entry expires.
     purge_after: Duration,
-    /// The number of overdue entries that have been renewed.
-    revivals: u64,
+    /// The number of overdue entries that have been renewed, which wraps around.
+    revivals: u32,
     /// The number of signed entries that are not tombstones, including this node's own.
     alive: usize,
     /// The encoded size of all signed entries.
@@ -310,7 +310,9 @@ impl Catalog {
 
     /// Records that `replaced` has been renewed at `now`.
     pub(super) fn record_renewal(&mut self, now: Instant, replaced: &Record) {
-        self.revivals += u64::from(self.is_record_overdue(now, replaced));
+        if self.is_record_overdue(now, replaced) {
+            self.revivals = self.revivals.wrapping_add(1);
+        }
     }
 
     /// Returns whether `peer` is the node that owns this catalog.

@@ -133,7 +133,7 @@ impl Connections {
                         race.failed(runtime.now(), route);
                     }
                 },
-                new = optional(race.awaits_addresses().then(|| moved.as_mut())) => {
+                new = optional(race.awaits_addresses().then_some(moved.as_mut())) => {
                     addresses = new;
                     race.moved();
                 },
