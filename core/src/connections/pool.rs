@@ -191,14 +191,14 @@ impl Pool {
 
     /// Passes a long pause of this node to the slots, if there has been one since the last call.
     pub(super) fn notice_pause(&self) {
-        let now = self.tasks.runtime().now();
-        let pauses = self.tasks.pauses().long_pauses(now);
+        let pauses = self.tasks.long_pauses();
         if pauses <= self.long_pauses.load(Ordering::Acquire) {
             return;
         }
         // The count changes last, so that other threads wait until the connections are closed.
         let mut slots = self.lock();
         if pauses > self.long_pauses.load(Ordering::Acquire) {
+            let now = self.tasks.runtime().now();
             for (_, slot) in slots.iter_mut().filter(|(key, _)| key.peer != self.local) {
                 slot.handle(now, SlotInput::Paused);
             }

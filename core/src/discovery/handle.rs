@@ -464,7 +464,8 @@ impl Discovery {
     /// Inserts an unsigned entry into the local catalog.
     ///
     /// The entry is not gossiped, and a signed entry of the same peer takes precedence. If there is
-    /// no signed entry yet, this node also [dials](Self::dial) the peer.
+    /// no signed entry yet, this node also [dials](Self::dial) the peer. Consumers subscribe only
+    /// to the streams of a signed entry.
     ///
     /// # Errors
     /// Fails without effect if the entry exceeds a limit or describes this

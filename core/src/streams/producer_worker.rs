@@ -115,6 +115,8 @@ pub(super) fn start(
     }
     let online = online_when.is_met(&table);
     core.fanout.set_online(online);
+    let pauses = tasks.long_pauses();
+    core.fanout.watch_pauses(tasks.clone(), pauses);
     let worker = ProducerWorker {
         tasks: tasks.clone(),
         core,
@@ -137,6 +139,8 @@ pub(super) fn start(
         table_changed: true,
         follow_ups: VecDeque::new(),
         result: None,
+        pauses,
+        has_resumed: false,
         draining: false,
         ended: false,
     };
@@ -266,6 +270,10 @@ struct ProducerWorker {
     follow_ups: VecDeque<Input>,
     /// The result of `close`, which is reported at the end of the turn.
     result: Option<Result<(), Loss>>,
+    /// The number of the node's long pauses whose subscriptions have been removed.
+    pauses: u64,
+    /// Whether `pauses` has changed in this turn.
+    has_resumed: bool,
     draining: bool,
     ended: bool,
 }
@@ -310,6 +318,7 @@ impl MachineHost for ProducerWorker {
             Event::TicketsChanged => Some(self.evaluate_consumers(|_| true)),
             Event::Review => {
                 self.review();
+                self.review_pauses();
                 self.follow_ups.pop_front()
             }
             Event::SendWaits(status) => {
@@ -415,6 +424,10 @@ impl MachineHost for ProducerWorker {
         for id in self.leaving.drain(..) {
             self.core.fanout.unsubscribe(id);
         }
+        if std::mem::take(&mut self.has_resumed) {
+            let tasks = self.tasks.clone();
+            self.core.fanout.watch_pauses(tasks, self.pauses);
+        }
         if let Some(result) = self.result.take() {
             self.report(result);
         }
@@ -443,6 +456,24 @@ impl ProducerWorker {
             } else {
                 Input::NotClosing
             });
+    }
+
+    /// Removes the subscriptions whose connections a long pause has closed.
+    fn review_pauses(&mut self) {
+        let pauses = self.tasks.long_pauses();
+        if std::mem::replace(&mut self.pauses, pauses) == pauses {
+            return;
+        }
+        self.has_resumed = true;
+        let lost = self
+            .live
+            .iter()
+            .filter(|(_, it)| !it.channel.is_connected());
+        for id in Vec::from_iter(lost.map(|(id, _)| *id)) {
+            self.live.remove(&id);
+            self.leaving.push(id);
+            self.follow_ups.push_back(Input::Lost(id));
+        }
     }
 
     /// Removes a subscription whose channel has ended, and returns the next input.

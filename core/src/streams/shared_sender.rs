@@ -31,7 +31,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct SharedSender {
     /// Keeps the connection open.
-    _guard: Arc<ConnectionGuard>,
+    guard: Arc<ConnectionGuard>,
     state: Mutex<SharedSenderState>,
 }
 
@@ -96,10 +96,7 @@ pub(super) async fn serve(
         permit: Some(permit),
         ..SharedSenderState::default()
     });
-    let owner = SharedSenderGuard(Arc::new(SharedSender {
-        _guard: guard,
-        state,
-    }));
+    let owner = SharedSenderGuard(Arc::new(SharedSender { guard, state }));
     let shared = &owner.0;
     let code = {
         let mut writing = pin!(shared.write(&mut send));
@@ -231,6 +228,11 @@ impl SendChannel {
     /// budget.
     pub(super) fn admit(&self) {
         let _permit = self.shared.lock().permit.take();
+    }
+
+    /// Returns whether the connection is still open.
+    pub(super) fn is_connected(&self) -> bool {
+        self.shared.guard.check_open().is_ok()
     }
 
     /// Queues a reply to the consumer's request.

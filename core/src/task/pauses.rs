@@ -25,7 +25,7 @@ struct PauseState {
     due: Option<Instant>,
     /// The end of the last pause.
     resumed_at: Instant,
-    /// The number of recorded pauses that were [long](Pauses::long_pauses).
+    /// The number of recorded pauses that were [long](Tasks::long_pauses).
     long_pauses: u64,
 }
 
@@ -49,11 +49,6 @@ impl Pauses {
         state.resumed_at > start || state.current(now).is_some()
     }
 
-    /// Returns the number of pauses until `now` that were as long as the transport's idle timeout.
-    pub(crate) fn long_pauses(&self, now: Instant) -> u64 {
-        self.0.lock().ignore_poison().long_pauses(now)
-    }
-
     /// Records that the tasks are running, and that the next check is at `due`. Returns the
     /// duration of the pause that has just ended, if any.
     fn check(&self, now: Instant, due: Instant) -> Option<Duration> {
@@ -65,6 +60,14 @@ impl Pauses {
             state.resumed_at = now;
         }
         pause
+    }
+}
+
+impl Tasks {
+    /// Returns the number of pauses so far that were as long as the transport's idle timeout.
+    pub(crate) fn long_pauses(&self) -> u64 {
+        let now = self.runtime().now();
+        self.pauses().0.lock().ignore_poison().long_pauses(now)
     }
 }
 

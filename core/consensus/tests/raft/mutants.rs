@@ -45,7 +45,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::OriginNotInherited,
         "deletion/a_deletion_ends_the_generations_before_a_recovery",
-        "+ n3 Follower of X",
+        "+ n3 PreCandidate of X",
     ),
     (
         Mutant::DeletionLostInRecovery,

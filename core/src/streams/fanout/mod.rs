@@ -45,7 +45,7 @@ use smalti_messaging::streams::segment::{DATUM_LEN_MAX, DatumTooLarge};
 use smalti_messaging::streams::slow_consumers::{ReadState, RuleConfig, SlowConsumerRule};
 use tokio::sync::Notify;
 
-use self::room::Notices;
+use self::room::{Notices, PauseCheck};
 pub(super) use self::room::{QueueStatus, SendWait};
 use self::selected::SelectedQueues;
 pub(super) use self::send_queue::PushError;
@@ -112,6 +112,7 @@ struct FanoutState {
     closed: bool,
     rule: SlowConsumerRule,
     notices: Notices,
+    pauses: Option<PauseCheck>,
     /// The result of `close`, once the drain has ended for the ordinary consumers.
     result: Option<Result<(), Loss>>,
     /// The last wait of the senders.
@@ -156,6 +157,7 @@ impl Fanout {
                 closed: false,
                 rule: SlowConsumerRule::new(RuleConfig::default()),
                 notices,
+                pauses: None,
                 result: None,
                 wait: None,
                 wait_watcher: None,

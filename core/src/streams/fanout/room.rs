@@ -16,6 +16,7 @@ use super::super::capacity::{BYTES_MAX, Capacity, SMALL_BATCH_COUNT, SMALL_MESSA
 use super::selected::SelectedQueues;
 use super::send_queue::{Cursor, SendQueue};
 use super::{Fanout, FanoutState};
+use crate::task::Tasks;
 
 /// Whether the queue can accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +34,12 @@ pub(in super::super) struct SendWait {
     /// The sequence number that the message will have.
     pub(super) sequence: u64,
     pub(in super::super) since: Instant,
+}
+
+/// Compares the node's long pauses with those that the worker has handled.
+pub(super) struct PauseCheck {
+    pub(super) tasks: Tasks,
+    pub(super) handled: u64,
 }
 
 /// The inputs for the producer's state machine that its worker has not taken yet.
@@ -124,6 +131,15 @@ impl Fanout {
         wakers.into_values().for_each(Waker::wake);
     }
 
+    /// Makes the queue offline whenever the node has had more long pauses than the `handled` ones.
+    pub(in super::super) fn watch_pauses(&self, tasks: Tasks, handled: u64) {
+        let mut state = self.lock();
+        state.pauses = Some(PauseCheck { tasks, handled });
+        let wakers = std::mem::take(&mut state.senders);
+        drop(state);
+        wakers.into_values().for_each(Waker::wake);
+    }
+
     /// Takes the evictions and gaps that the worker has not seen yet.
     pub(in super::super) fn take_notices(&self) -> Vec<Input> {
         std::mem::take(&mut self.lock().notices.inputs)
@@ -172,7 +188,7 @@ impl FanoutState {
     pub(super) fn room(&mut self, capacity: Capacity) -> QueueStatus {
         if self.closed {
             QueueStatus::Closed
-        } else if !self.online {
+        } else if !self.online || self.has_missed_pause() {
             QueueStatus::Offline
         } else if self.is_behind_locally(capacity) {
             QueueStatus::Full(None)
@@ -181,6 +197,20 @@ impl FanoutState {
         } else {
             QueueStatus::Free
         }
+    }
+
+    /// Returns whether the node has been paused for so long that its connections are closed, and
+    /// the worker has not removed their subscriptions yet. A message would be lost with them.
+    ///
+    /// The clock is not read while all writers are busy, because they lose messages anyway.
+    fn has_missed_pause(&self) -> bool {
+        let may_be_idle = !self.all.idle.is_empty() || !self.selected.is_empty();
+        let is_missed = |check: &PauseCheck| check.tasks.long_pauses() > check.handled;
+        let has_missed = may_be_idle && self.pauses.as_ref().is_some_and(is_missed);
+        if has_missed {
+            self.notices.worker.notify_one();
+        }
+        has_missed
     }
 
     /// Returns whether the fold or the undelivered sink has no room. Neither may miss a message.

@@ -273,6 +273,8 @@ async fn stalled_consumer_blocks_the_producer_or_is_disconnected() {
         .streams()
         .producer::<Raw>()
         .with_stream_id("strict")
+        // A producer that needs a consumer would wait for its only one.
+        .online_when(|peers| peers.minimum_of(0))
         .build()
         .unwrap();
     let mut slow = b

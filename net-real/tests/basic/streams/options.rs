@@ -295,35 +295,23 @@ async fn the_preferred_producer_is_chosen_and_replaced_by_the_next_best() {
 }
 
 #[tokio::test]
-async fn producer_refuses_unknown_streams_and_incompatible_schemas() {
-    // The nodes do not discover each other. `b` knows `a` only from a manually inserted, incorrect
-    // entry.
-    let a = node("refusals", &[], None).await;
-    let b = node("refusals", &[], None).await;
-    let _producer = a
-        .streams()
-        .producer::<Trade>()
-        .with_stream_id("trades")
-        .build()
-        .unwrap();
-    let entry = PeerEntry::new(NetworkId::from("refusals"), a.local().addr());
+async fn a_subscription_to_an_inserted_producer_follows_its_signed_entry() {
+    // The nodes do not discover each other. `b` knows `a` only from a manually inserted entry.
+    let a = node("inserted", &[], None).await;
+    let b = node("inserted", &[], None).await;
+    let _producer = a.streams().produce::<Raw>();
+    let consumer = b.streams().consume::<Raw>();
+    let entry = PeerEntry::new(NetworkId::from("inserted"), a.local().addr());
     let schema = Raw::schema();
-    let entry = entry.with_stream(StreamId::from("trades"), StreamInfo { schema });
-    let entry = entry.with_stream(StreamId::from("ghost"), StreamInfo { schema });
+    let entry = entry.with_stream(Raw::stream_id(), StreamInfo { schema });
     b.discovery().insert(entry).await.unwrap();
-    let consumer = |stream: &str| {
-        let consumer = b.streams().consumer::<Raw>().with_stream_id(stream);
-        let consumer = consumer.build().unwrap();
-        let events = consumer.events();
-        (consumer, events)
-    };
-    let (_ghosts, mut events) = consumer("ghost");
-    let unknown = refusal(&mut events).await;
-    assert_eq!(unknown, SubscriptionRefusal::UnknownStream);
-    let (_trades, mut events) = consumer("trades");
-    let differs = refusal(&mut events).await;
+    soon("the subscription", consumer.when().subscribed())
+        .await
+        .unwrap();
     assert!(
-        matches!(differs, SubscriptionRefusal::IncompatibleSchema),
-        "{differs}"
+        b.discovery()
+            .catalog()
+            .get_signed(&a.local().id())
+            .is_some()
     );
 }

@@ -72,6 +72,7 @@ impl Burst {
                 let mut local = consumer(&node, self.local_topic);
                 sleep(5 * SECOND).await;
                 let mut producer = (self.configure)(node.streams().producer()).build()?;
+                producer.when().subscribed().minimum_of(2).await?;
                 let sending = async {
                     let chunk = |_| Chunk {
                         topic: "busy".to_owned(),

@@ -325,3 +325,30 @@ fn a_send_that_waits_for_ten_seconds_logs_the_reason() {
     });
     assert!(blocked.contains("is not reading"), "{blocked}");
 }
+
+#[test]
+fn a_send_after_a_long_pause_waits_for_a_new_subscription() {
+    let simulation = simulation()
+        .host("consumer", async |node| {
+            let mut consumer = node.streams().consume::<u64>();
+            assert_eq!(consumer.recv().await, Some(1));
+            assert_eq!(consumer.recv().await, Some(2));
+            Ok(())
+        })
+        .service("job", async |node| {
+            let start = node.clock().now();
+            let producer = node.streams().produce::<u64>();
+            producer.send(1).await?;
+            // The timer expires during the pause.
+            sleep((start + 5 * SECOND + MILLISECOND).since(node.clock().now())).await;
+            producer.send(2).await?;
+            std::future::pending().await
+        })
+        .script(async |control| {
+            control.sleep(4_900 * MILLISECOND).await;
+            control.pause("job");
+            control.sleep(15 * SECOND).await;
+            control.resume("job");
+        });
+    simulation.run().expect("both messages arrive");
+}

@@ -120,7 +120,10 @@ fn three_nodes_with_10_000_topics_each_receive_their_messages_and_no_others() {
 
 /// Sends 8 MB to each of the topics `slow` and `fast`.
 async fn flood(builder: ProducerBuilder<Post>) -> AppResult {
-    let producer = builder.with_buffer_size(16).build()?;
+    let producer = builder
+        .with_buffer_size(16)
+        .with_queue_limit(2 << 20)
+        .build()?;
     producer.when().subscribed().minimum_of(2).await?;
     for number in 0..400 {
         producer.send(post("slow", number, 20_000)).await?;
@@ -176,7 +179,7 @@ fn large_messages_for_a_stuck_consumer_do_not_block_the_others() {
 
 #[cfg(feature = "long")]
 #[test]
-fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
+fn a_stuck_consumer_does_not_delay_the_others_on_its_node() {
     for has_history in [false, true] {
         Simulation::new(1)
             .service("api", move |network| {
@@ -196,7 +199,7 @@ fn a_stuck_consumer_delays_the_others_on_its_node_only_for_the_lag_timeout() {
                 let mut fast = topic(&network, "fast")?;
                 let mut events = stuck.events();
                 let pause = receive_all(&network, &mut fast).await;
-                assert!(pause >= SECOND && pause < 2 * SECOND, "{pause:?}");
+                assert!(pause < SECOND / 10, "{pause:?}");
                 if has_history {
                     receive_all(&network, &mut stuck).await;
                     return Ok(());

@@ -9,7 +9,7 @@ use super::*;
 const DEPTH: usize = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ConsumerStep {
+enum SubscriptionStep {
     Subscribe(SubscriptionStart),
     Acknowledge,
     LoseConnection,
@@ -19,8 +19,8 @@ enum ConsumerStep {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    Consumer(u8, ConsumerStep),
+enum ClosingStep {
+    Consumer(u8, SubscriptionStep),
     Close,
     CancelClose,
     Timeout,
@@ -48,7 +48,7 @@ impl ConsumerModel {
     }
 }
 
-struct Model {
+struct ClosingModel {
     machine: ProducerMachine,
     disconnect_lagging: bool,
     consumers: [ConsumerModel; 2],
@@ -58,8 +58,8 @@ struct Model {
     result: Option<Result<(), Loss>>,
 }
 
-impl Model {
-    fn after(disconnect_lagging: bool, steps: &[Step]) -> Self {
+impl ClosingModel {
+    fn after(disconnect_lagging: bool, steps: &[ClosingStep]) -> Self {
         let mut model = Self {
             machine: machine(Config {
                 disconnect_lagging,
@@ -82,20 +82,20 @@ impl Model {
         self.machine.handle(Instant::ZERO, input);
     }
 
-    fn apply(&mut self, step: Step) {
+    fn apply(&mut self, step: ClosingStep) {
         match step {
-            Step::Consumer(number, step) => self.apply_to_consumer(number, step),
-            Step::Close => {
+            ClosingStep::Consumer(number, step) => self.apply_to_consumer(number, step),
+            ClosingStep::Close => {
                 self.is_retired = true;
                 self.is_closing = true;
                 self.handle(Input::Closing);
                 self.handle(Input::Retire);
             }
-            Step::CancelClose => {
+            ClosingStep::CancelClose => {
                 self.is_closing = false;
                 self.handle(Input::NotClosing);
             }
-            Step::Timeout => {
+            ClosingStep::Timeout => {
                 let (until, _) = self.machine.poll_timeout().unwrap();
                 self.machine.handle_timeout(until);
             }
@@ -108,7 +108,7 @@ impl Model {
                         continue;
                     };
                     let has_stopped = self.is_retired && consumer.is_stopped;
-                    assert!(step == Step::Timeout || has_stopped && self.disconnect_lagging);
+                    assert!(step == ClosingStep::Timeout || has_stopped && self.disconnect_lagging);
                     consumer.cut_off();
                 }
                 Output::Closed(result) => assert_eq!(self.result.replace(result), None),
@@ -117,13 +117,13 @@ impl Model {
         }
     }
 
-    fn apply_to_consumer(&mut self, number: u8, step: ConsumerStep) {
+    fn apply_to_consumer(&mut self, number: u8, step: SubscriptionStep) {
         let consumer = &mut self.consumers[usize::from(number)];
         let id = consumer
             .subscription
             .unwrap_or(SubscriptionId(self.next_id));
         let input = match step {
-            ConsumerStep::Subscribe(start) => {
+            SubscriptionStep::Subscribe(start) => {
                 // A consumer can notice a broken connection before its producer does.
                 let was_subscribed = consumer.is_cut_off || consumer.subscription.is_some();
                 consumer.has_gap |= was_subscribed && start == SubscriptionStart::Later;
@@ -135,24 +135,24 @@ impl Model {
                 self.handle(subscribe_input(id, number, 0));
                 Input::Started(SubscriptionId(id), start)
             }
-            ConsumerStep::Acknowledge => {
+            SubscriptionStep::Acknowledge => {
                 consumer.subscription = None;
                 consumer.is_stopped = false;
                 Input::Ended(id)
             }
-            ConsumerStep::LoseConnection => {
+            SubscriptionStep::LoseConnection => {
                 consumer.cut_off();
                 Input::Lost(id)
             }
-            ConsumerStep::Evict => {
+            SubscriptionStep::Evict => {
                 consumer.cut_off();
                 Input::Evicted(id)
             }
-            ConsumerStep::ExceedHistory => {
+            SubscriptionStep::ExceedHistory => {
                 consumer.has_gap = true;
                 Input::HistoryExceeded(id)
             }
-            ConsumerStep::Report(state) => {
+            SubscriptionStep::Report(state) => {
                 consumer.is_stopped = state == ReadState::Stopped;
                 Input::Reported(id, state)
             }
@@ -160,7 +160,7 @@ impl Model {
         self.handle(input);
     }
 
-    fn check(&self, steps: &[Step]) {
+    fn check(&self, steps: &[ClosingStep]) {
         self.machine.check_invariants();
         let mut subscribed = self.consumers.iter().filter(|it| it.subscription.is_some());
         let is_drained = self.is_retired && subscribed.clone().next().is_none();
@@ -188,18 +188,18 @@ impl Model {
         }
     }
 
-    fn steps(&self) -> Vec<Step> {
+    fn steps(&self) -> Vec<ClosingStep> {
         let mut steps = vec![if self.is_closing {
-            Step::CancelClose
+            ClosingStep::CancelClose
         } else {
-            Step::Close
+            ClosingStep::Close
         }];
-        steps.extend(self.machine.poll_timeout().map(|_| Step::Timeout));
+        steps.extend(self.machine.poll_timeout().map(|_| ClosingStep::Timeout));
         for (number, consumer) in (0..).zip(&self.consumers) {
             let mut own = Vec::new();
             if !self.is_retired {
-                own.push(ConsumerStep::Subscribe(SubscriptionStart::Later));
-                own.push(ConsumerStep::Subscribe(SubscriptionStart::Resumed));
+                own.push(SubscriptionStep::Subscribe(SubscriptionStart::Later));
+                own.push(SubscriptionStep::Subscribe(SubscriptionStart::Resumed));
             }
             if consumer.subscription.is_some() {
                 let report = if consumer.is_stopped {
@@ -208,22 +208,25 @@ impl Model {
                     ReadState::Stopped
                 };
                 own.extend([
-                    ConsumerStep::Acknowledge,
-                    ConsumerStep::LoseConnection,
-                    ConsumerStep::Evict,
-                    ConsumerStep::ExceedHistory,
-                    ConsumerStep::Report(report),
+                    SubscriptionStep::Acknowledge,
+                    SubscriptionStep::LoseConnection,
+                    SubscriptionStep::Evict,
+                    SubscriptionStep::ExceedHistory,
+                    SubscriptionStep::Report(report),
                 ]);
             }
-            steps.extend(own.into_iter().map(|step| Step::Consumer(number, step)));
+            steps.extend(
+                own.into_iter()
+                    .map(|step| ClosingStep::Consumer(number, step)),
+            );
         }
         steps
     }
 }
 
 /// Checks every continuation of `steps`, and returns the number of those that end the drain.
-fn explore(disconnect_lagging: bool, steps: &mut Vec<Step>) -> usize {
-    let model = Model::after(disconnect_lagging, steps);
+fn explore(disconnect_lagging: bool, steps: &mut Vec<ClosingStep>) -> usize {
+    let model = ClosingModel::after(disconnect_lagging, steps);
     model.check(steps);
     if model.result.is_some() || steps.len() == DEPTH {
         return usize::from(model.result.is_some());
@@ -255,11 +258,11 @@ fn a_node_that_has_not_answered_fails_close_unless_it_receives_every_message() {
         (SubscriptionStart::Beginning, Ok(())),
         (SubscriptionStart::Later, Err(unanswered)),
     ] {
-        let mut model = Model::after(true, &[]);
+        let mut model = ClosingModel::after(true, &[]);
         model.handle(Input::Unanswered(peer(0)));
-        model.apply(Step::Consumer(0, ConsumerStep::Subscribe(start)));
-        model.apply(Step::Close);
-        model.apply(Step::Consumer(0, ConsumerStep::Acknowledge));
+        model.apply(ClosingStep::Consumer(0, SubscriptionStep::Subscribe(start)));
+        model.apply(ClosingStep::Close);
+        model.apply(ClosingStep::Consumer(0, SubscriptionStep::Acknowledge));
         assert_eq!(model.result, Some(expected));
     }
 }

@@ -307,7 +307,7 @@ fn a_retired_producer_drains_and_ends_with_its_last_consumer_or_the_timeout() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum AdmissionStep {
     Subscribe {
         peer: u8,
         consumer: u64,
@@ -322,18 +322,18 @@ enum Step {
     Retire,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<AdmissionStep>> {
     let step = prop_oneof![
         8 => (0..4u8, 0..3u64, prop::bool::weighted(0.8)).prop_map(
-            |(peer, consumer, accepted)| Step::Subscribe { peer, consumer, accepted }
+            |(peer, consumer, accepted)| AdmissionStep::Subscribe { peer, consumer, accepted }
         ),
-        4 => (0..30u64).prop_map(Step::End),
-        1 => (0..30u64).prop_map(Step::Leave),
-        2 => (0..4u8, any::<bool>()).prop_map(|(peer, is_accepted)| Step::PredicateResult(peer, is_accepted)),
-        1 => (0..30u64).prop_map(Step::Evict),
-        2 => (0..30u64).prop_map(Step::Stop),
-        2 => (0..3_000u64).prop_map(Step::Wait),
-        1 => Just(Step::Retire),
+        4 => (0..30u64).prop_map(AdmissionStep::End),
+        1 => (0..30u64).prop_map(AdmissionStep::Leave),
+        2 => (0..4u8, any::<bool>()).prop_map(|(peer, is_accepted)| AdmissionStep::PredicateResult(peer, is_accepted)),
+        1 => (0..30u64).prop_map(AdmissionStep::Evict),
+        2 => (0..30u64).prop_map(AdmissionStep::Stop),
+        2 => (0..3_000u64).prop_map(AdmissionStep::Wait),
+        1 => Just(AdmissionStep::Retire),
     ];
     prop::collection::vec(step, 0..60)
 }
@@ -355,7 +355,7 @@ proptest! {
             let id = n as u64;
             let mut unanswered = None;
             match step {
-                Step::Subscribe { peer: number, consumer, accepted: is_accepted } => {
+                AdmissionStep::Subscribe { peer: number, consumer, accepted: is_accepted } => {
                     unanswered = Some(SubscriptionId(id));
                     let mut input = subscribe_input(id, number, consumer);
                     if let Input::Subscribe { accepted, .. } = &mut input {
@@ -363,27 +363,27 @@ proptest! {
                     }
                     machine.handle(now, input);
                 }
-                Step::End(id) => {
+                AdmissionStep::End(id) => {
                     live.remove(&SubscriptionId(id));
                     waiting.remove(&SubscriptionId(id));
                     machine.handle(now, Input::Ended(SubscriptionId(id)));
                 }
-                Step::Leave(id) => {
+                AdmissionStep::Leave(id) => {
                     waiting.remove(&SubscriptionId(id));
                     machine.handle(now, Input::Leave(SubscriptionId(id)));
                 }
-                Step::PredicateResult(number, is_accepted) => {
+                AdmissionStep::PredicateResult(number, is_accepted) => {
                     machine.handle(now, Input::PredicateResults(BTreeMap::from([(peer(number), is_accepted)])));
                 }
-                Step::Evict(id) => machine.handle(now, Input::Evicted(SubscriptionId(id))),
-                Step::Stop(id) => {
+                AdmissionStep::Evict(id) => machine.handle(now, Input::Evicted(SubscriptionId(id))),
+                AdmissionStep::Stop(id) => {
                     machine.handle(now, Input::Reported(SubscriptionId(id), ReadState::Stopped));
                 }
-                Step::Wait(millis) => {
+                AdmissionStep::Wait(millis) => {
                     now += Duration::from_millis(millis);
                     machine.handle_timeout(now);
                 }
-                Step::Retire => machine.handle(now, Input::Retire),
+                AdmissionStep::Retire => machine.handle(now, Input::Retire),
             }
             machine.check_invariants();
             while let Some(output) = machine.poll_output() {

@@ -19,14 +19,14 @@ struct Consumer {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Model {
+struct QueueModel {
     consumers: Vec<Consumer>,
     next: u64,
     /// The number of backlogs that the rule has inspected.
     visits: Cell<usize>,
 }
 
-impl Backlogs for Model {
+impl Backlogs for QueueModel {
     fn len_bytes(&self) -> usize {
         let queued = self.consumers.iter().flat_map(|it| &it.queued);
         queued.collect::<BTreeSet<_>>().len()
@@ -67,7 +67,7 @@ impl Consumer {
     }
 }
 
-impl Model {
+impl QueueModel {
     fn ordinary(&self) -> impl Iterator<Item = &Consumer> {
         let consumers = self.consumers.iter();
         consumers.filter(|it| !it.is_best_effort && !it.is_evicted)
@@ -170,9 +170,9 @@ fn explore() {
                 disconnect_lagging,
                 needs_consumer,
             };
-            let mut open = vec![Model {
+            let mut open = vec![QueueModel {
                 consumers: consumers.clone(),
-                ..Model::default()
+                ..QueueModel::default()
             }];
             let mut seen = BTreeSet::new();
             while let Some(model) = open.pop() {
@@ -211,9 +211,9 @@ fn a_decision_beside_lagging_consumers_inspects_one_backlog() {
         queued: vec![0],
         ..Consumer::new(0)
     };
-    let mut model = Model {
+    let mut model = QueueModel {
         consumers: vec![lagging; 1_000],
-        ..Model::default()
+        ..QueueModel::default()
     };
     model.consumers.push(Consumer::new(0));
     let mut rule = SlowConsumerRule::new(RuleConfig::default());

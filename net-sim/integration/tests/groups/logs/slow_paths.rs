@@ -54,7 +54,7 @@ fn the_wait_for_a_group_counts_towards_the_command_timeout() {
         let node = cluster.node("b");
         let builder = Cell::<u64>::builder(&node, "cell").with_config(config);
         let slow = LinkFaults::constant(SECOND / 5);
-        cluster.control().path("a", "b", slow.clone());
+        cluster.control().path("a", "b", slow);
         cluster.control().path("b", "a", slow);
         let cell = builder.writer().await?;
         let start = cluster.now();

@@ -131,7 +131,7 @@ fn lagging_source_is_retried_after_it_advances() {
 }
 
 #[test]
-fn the_target_moves_with_the_leader() {
+fn the_target_moves_only_if_the_leader_compacts_its_log() {
     let truth = committed_log(5_000);
     let sources = vec![
         SimSource::new(1, &truth, 1, 1_000),
@@ -145,9 +145,17 @@ fn the_target_moves_with_the_leader() {
         leader.commit = Index(5_000);
     }
     world.report_leader();
+    assert!(
+        world.catch_up().is_complete(),
+        "the leader can send the rest"
+    );
+    if let Some(leader) = world.sources.get_mut(&peer(1)) {
+        leader.first_retained = Index(4_001);
+    }
+    world.report_leader();
     assert!(!world.catch_up().is_complete());
     assert!(world.run(LIMIT));
-    assert_eq!(world.have, 5_000);
+    assert_eq!(world.have, 4_000);
 }
 
 #[test]

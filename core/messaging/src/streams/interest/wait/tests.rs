@@ -6,7 +6,7 @@ const PEERS: [PeerId; 2] = [PeerId::from_bytes([1; 32]), PeerId::from_bytes([2; 
 
 /// The wait, and what its driver has seen.
 #[derive(Clone, Debug)]
-struct Model {
+struct WaitModel {
     wait: ConsumerWait,
     now: Instant,
     known: KnownNodes,
@@ -23,7 +23,7 @@ struct Model {
     has_ended: bool,
 }
 
-impl Model {
+impl WaitModel {
     fn new(sync: SyncState) -> Self {
         let known = KnownNodes {
             sync,
@@ -130,7 +130,7 @@ impl Model {
 
 fn explore() {
     let states = [SyncState::Dialling, SyncState::Isolated, SyncState::Synced];
-    let mut open = Vec::from(states.map(Model::new));
+    let mut open = Vec::from(states.map(WaitModel::new));
     let mut seen = BTreeSet::new();
     while let Some(model) = open.pop() {
         if !model.has_ended && seen.insert(format!("{model:?}")) {
