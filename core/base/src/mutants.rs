@@ -302,6 +302,7 @@ mutants! {
     StoppedSoleConsumerDropped: "a stopped consumer remains if the producer cannot send without it",
     LostConsumerIgnored: "`close` fails if a consumer has not acknowledged the end of the stream",
     UnsyncedCatalogTrusted: "a new producer waits until its node has synced its catalog",
+    InterruptedInvitationFails: "a new producer invites a node again after the close of an idle connection",
     BatchAppliedInPart: "all operations of a batch are applied",
     StateNotPublished: "local reads include a write once it has returned",
     WatchEndsBeforeTarget: "a watch that is read up to a version yields the changes of that version",

@@ -198,6 +198,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StoppedSoleConsumerDropped
         | Mutant::LostConsumerIgnored
         | Mutant::UnsyncedCatalogTrusted
+        | Mutant::InterruptedInvitationFails
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot

@@ -43,6 +43,8 @@ pub enum WaitInput {
     Suspects(Arc<BTreeSet<PeerId>>),
     /// All consumers of the node have subscribed or declined.
     Answered(PeerId),
+    /// The node has closed the invitation's connection as idle or replaced.
+    Interrupted(PeerId),
     /// The invitation of the node has failed.
     Failed(PeerId),
 }
@@ -189,7 +191,14 @@ impl Machine for ConsumerWait {
                 let invitation = self.invitations.entry(peer);
                 invitation.and_modify(|state| *state = InvitationState::Answered);
             }
-            WaitInput::Failed(peer) => {
+            // Safety: a healthy node closes a connection without knowing that an invitation is in
+            // transit. The first deadline still applies.
+            WaitInput::Interrupted(peer) if !mutant!(InterruptedInvitationFails) => {
+                if let Some(InvitationState::Pending(_)) = self.invitations.get(&peer) {
+                    self.outputs.push_back(WaitOutput::Invite(peer));
+                }
+            }
+            WaitInput::Interrupted(peer) | WaitInput::Failed(peer) => {
                 if let Some(state @ InvitationState::Pending(_)) = self.invitations.get_mut(&peer) {
                     *state = InvitationState::Failed(InvitationFailure::Unreachable);
                 }

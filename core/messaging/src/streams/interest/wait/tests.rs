@@ -59,7 +59,7 @@ impl Model {
                 next.answered.insert(*peer);
             }
             Some(WaitInput::Failed(peer)) => drop(next.open.remove(peer)),
-            Some(WaitInput::SyncFailed) => {}
+            Some(WaitInput::SyncFailed | WaitInput::Interrupted(_)) => {}
             None => next.now = self.wait.poll_timeout().unwrap().0,
         }
         let has_peer = next.known.any_peer.is_some() || next.has_subscriber;
@@ -68,6 +68,11 @@ impl Model {
         {
             next.expected.get_or_insert(next.known.consumers.clone());
         }
+        let mut interrupted = match input {
+            Some(WaitInput::Interrupted(peer)) => Some(peer),
+            _ => None,
+        };
+        interrupted.take_if(|peer| next.now.since(next.open[peer]) >= ANSWER_TIMEOUT);
         match input {
             Some(input) => next.wait.handle(next.now, input),
             None => next.wait.handle_timeout(next.now),
@@ -75,11 +80,13 @@ impl Model {
         while let Some(output) = next.wait.poll_output() {
             match output {
                 WaitOutput::Sync(_) => next.syncs += 1,
+                WaitOutput::Invite(peer) if interrupted == Some(peer) => interrupted = None,
                 WaitOutput::Invite(peer) => assert_eq!(next.open.insert(peer, next.now), None),
                 WaitOutput::Skipped(peer, _) => drop(next.skipped.insert(peer)),
                 WaitOutput::Ended => next.has_ended = true,
             }
         }
+        assert_eq!(interrupted, None, "an invitation has ended early");
         next.wait.check_invariants();
         next.check(has_peer);
         next
@@ -121,6 +128,7 @@ impl Model {
         }
         for peer in self.open.keys() {
             inputs.extend([WaitInput::Answered(*peer), WaitInput::Failed(*peer)]);
+            inputs.push(WaitInput::Interrupted(*peer));
         }
         inputs.extend((self.syncs > 0).then_some(WaitInput::SyncFailed));
         let timeout = self.wait.poll_timeout().map(|_| None);
@@ -153,6 +161,7 @@ fn the_deliberate_bugs_are_detected() {
     for mutant in [
         Mutant::KnownConsumersNotAwaited,
         Mutant::UnsyncedCatalogTrusted,
+        Mutant::InterruptedInvitationFails,
     ] {
         Mutant::enable_on_thread(Some(mutant));
         let panic = std::panic::catch_unwind(explore).expect_err("the bug should be detected");
