@@ -1,4 +1,4 @@
-//! Tests the `campaign` binary, and the guarantees that the book attributes to `system`.
+//! Tests the `campaign` binary, and the guarantees that the book attributes to scenarios.
 //!
 //! The steps `campaign`, `long_campaign` and `determinism` of `.ci/run` run the other scenarios.
 
@@ -25,6 +25,14 @@ fn text(output: &Output) -> String {
 fn the_system_meets_its_guarantees() {
     let output = campaign(&["run", "system", "--nodes", "3", "--seeds", "0..4"]);
     assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
+fn generated_applications_get_the_guarantees_of_streams_and_calls() {
+    for scenario in ["api-streams", "api-calls"] {
+        let output = campaign(&["run", scenario, "--seeds", "0..200"]);
+        assert!(output.status.success(), "{}", text(&output));
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ actions! {
     FunctionCall {
         Serve, ServeOneSlot, ServeSlotPerNode, ServeToCompletion, DropHandler, Call, CallMany,
         CallIdempotent, CallRemote, CallRouted, CallFailing, CallHastily, CallLong, CallLarge,
-        Download, Stream, StreamSlowly, DropCallers, Probe,
+        CallLater, Download, Stream, StreamSlowly, DropCallers, Probe,
     }
 }
 
@@ -155,6 +155,11 @@ impl Argument {
         let brief = Duration::from_millis(20 + 2 * u64::from(self.0));
         let pause = self.pause();
         self.choose([Some(brief), Some(brief), Some(pause), Some(pause), None])
+    }
+
+    /// Returns whether a filtered consumer selects the topic that no message has.
+    pub(super) const fn is_idle_topic(self) -> bool {
+        self.variant() == 2
     }
 
     pub(super) fn repetitions(self) -> usize {

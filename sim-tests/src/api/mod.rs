@@ -146,7 +146,23 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::FencingTokenReused
         | Mutant::WaiterOvertakes => Some("api-leases"),
         Mutant::TicketNotRequired | Mutant::UncheckedTicketAccepted => Some("api-guest"),
-        Mutant::KnownConsumersNotAwaited | Mutant::SoleSlowConsumerDropped => Some("api-streams"),
+        Mutant::KnownConsumersNotAwaited
+        | Mutant::UnsyncedCatalogTrusted
+        | Mutant::InterruptedInvitationFails
+        | Mutant::SoleSlowConsumerDropped
+        | Mutant::IdleTopicHeldBack
+        | Mutant::StoppedSoleConsumerDropped
+        | Mutant::LostConsumerIgnored => Some("api-streams"),
+        Mutant::LostCallRetried
+        | Mutant::SuspicionRepeatsCall
+        | Mutant::UnansweredCallNotStarted
+        | Mutant::WithdrawnCallNotStarted
+        | Mutant::ReplyRetainsSlot
+        | Mutant::NodeLimitIgnored
+        | Mutant::GoAwayNotAwaited
+        | Mutant::GoAwayEndsCalls
+        | Mutant::ConnectedAfterDrain
+        | Mutant::PausedConnectionUsed => Some("api-calls"),
         _ => None,
     }
 }

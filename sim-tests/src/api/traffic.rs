@@ -143,6 +143,13 @@ impl StepWriter<'_> {
         self.steps.last_mut().expect("a step exists").next_after_ms = Some(delay);
     }
 
+    /// Sometimes removes all steps, whose consumers or handlers could prevent a situation.
+    fn maybe_start_over(&mut self) {
+        if self.dice.percent(60) {
+            self.steps.clear();
+        }
+    }
+
     fn restart(&mut self, node: usize) {
         let is_brief = |it: Argument| it.outage().is_some_and(|it| it.as_secs() == 0);
         self.add_if(node, StepAction::Node(NodeAction::Shutdown), is_brief);
@@ -217,18 +224,37 @@ impl StepWriter<'_> {
                 self.then_after(&[100, 11_000, 13_000]);
             }
             // One consumer falls behind by more than all buffers hold.
-            32..40 => {
-                if self.dice.percent(75) {
-                    let neighbour = self.dice.pick(&[node, node, other]);
-                    self.add_stream(neighbour, &[Consume, Consume, Filter, Tap]);
+            32..42 => {
+                self.maybe_start_over();
+                let slow = self.dice.pick(&[other, other, node]);
+                let neighbour = self.dice.pick(&[node, node, other]);
+                match self.dice.below(4) {
+                    0 => {}
+                    1 => self.add_if(
+                        neighbour,
+                        StepAction::Stream(Filter),
+                        Argument::is_idle_topic,
+                    ),
+                    _ => self.add_stream(neighbour, &[Consume, Consume, Filter, Tap]),
                 }
-                self.add_stream(other, &[Consume, Consume, ReadSlowly, ReadSlowly, Tap]);
+                self.add_stream(slow, &[Consume, ReadSlowly, ReadSlowly, ReadSlowly, Tap]);
                 self.add_stream(node, &[Pace]);
-                if self.dice.percent(70) {
-                    self.add_if(other, StepAction::Stream(Stall), |it| it.handle() == 0);
+                let stall_min = self.dice.pick(&[None, Some(0), Some(11)]);
+                if let Some(seconds) = stall_min {
+                    let fits = |it: Argument| it.handle() == 0 && it.pause().as_secs() >= seconds;
+                    self.add_if(slow, StepAction::Stream(Stall), fits);
                 }
                 self.add_stream(node, &[Flood]);
+                self.then_after(&[1_000, 13_000]);
                 self.add_stream(node, &[Close, Pace]);
+            }
+            // A new producer meets the close of an idle connection.
+            42..47 => {
+                self.add_stream(other, &[Consume]);
+                self.add_stream(node, &[Pace]);
+                self.add_stream(node, &[Close]);
+                self.add_if(node, PAUSE, |it| it.pause().as_secs() >= 9);
+                self.add_stream(node, &[Send]);
             }
             _ => {}
         }
@@ -236,8 +262,8 @@ impl StepWriter<'_> {
 
     fn call_episode(&mut self) {
         use FunctionCall::{
-            Call, CallLarge, CallLong, CallMany, CallRemote, Download, Probe, Serve, ServeOneSlot,
-            ServeSlotPerNode, Stream, StreamSlowly,
+            Call, CallLarge, CallLater, CallLong, CallMany, CallRemote, Download, Probe, Serve,
+            ServeOneSlot, ServeSlotPerNode, Stream, StreamSlowly,
         };
         let node = self.node();
         let handler = self.other_node(node);
@@ -264,7 +290,9 @@ impl StepWriter<'_> {
             // A process calls immediately after a freeze.
             30..36 => {
                 self.add_function(handler, &[Serve]);
-                self.add_function(node, &calls);
+                self.add_function(node, &[Call, CallLong]);
+                self.add_function(node, &[CallLater]);
+                self.then_after(&[100]);
                 let freeze = StepAction::Node(NodeAction::Freeze);
                 self.add_if(node, freeze, |it| {
                     it.outage().is_some_and(|it| it.as_secs() > 10)
@@ -282,6 +310,7 @@ impl StepWriter<'_> {
             }
             // The last node occupies a handler, which another node then calls.
             roll if roll < 46 || self.setup.bandwidth.is_some() && roll < 65 => {
+                self.maybe_start_over();
                 let slow = self.setup.nodes.len() - 1;
                 self.add_function(0, &[ServeOneSlot, ServeSlotPerNode]);
                 if self.setup.bandwidth.is_some() && self.dice.percent(50) {

@@ -1,17 +1,12 @@
-//! Tests RPC between nodes with crashed, partitioned and slow handlers.
+//! Tests RPC between nodes with failing and slow handlers, and with other types.
 
-use std::collections::BTreeMap;
-use std::pin::pin;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
 use serde::{Deserialize, Serialize};
 use smalti_core::declare::FunctionDef;
 use smalti_core::functions::{CallError, Handler};
 use smalti_core::{Network, function};
-use smalti_sim::faults::FaultPlan;
 use smalti_sim::{AppResult, Simulation, check};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -175,96 +170,4 @@ fn builds_with_compatible_types_interoperate() {
         Ok(())
     });
     simulation.run_twice().unwrap();
-}
-
-/// The number of executions of each call, across all hosts and boots.
-type ExecutionCounts = Arc<Mutex<BTreeMap<u64, u32>>>;
-
-/// Serves functions that count their executions.
-async fn work(network: Network, runs: ExecutionCounts) -> AppResult {
-    let clock = network.clock();
-    let run = move |number: u64| {
-        let clock = clock.clone();
-        let runs = runs.clone();
-        async move {
-            *runs
-                .lock()
-                .expect("the lock is not poisoned")
-                .entry(number)
-                .or_default() += 1;
-            clock.sleep(MS(number % 50)).await;
-            Ok(number)
-        }
-    };
-    let pay = Pay::handler(&network).serve(move |number, _| run(number));
-    serve(vec![pay]).await
-}
-
-/// Creates workers that crash and are partitioned. A caller that is added later is partitioned but
-/// never crashes.
-fn simulation(seed: u64, runs: &ExecutionCounts) -> Simulation {
-    let mut plan = FaultPlan::for_seed(seed);
-    plan.crashes = None;
-    plan.blackouts = None;
-    let mut simulation = Simulation::new(seed)
-        .faults(plan)
-        .faults_until(Duration::from_secs(60));
-    for name in ["w1", "w2", "w3"] {
-        let runs = runs.clone();
-        simulation = simulation.service(name, move |network| work(network, runs.clone()));
-    }
-    simulation.script(move |control| async move {
-        for round in 0..12_u64 {
-            let worker = ["w1", "w2", "w3"][(seed + round) as usize % 3];
-            control
-                .sleep(MS(1_000 + (seed * 7 + round * 13) % 4_000))
-                .await;
-            if control.is_up(worker) {
-                control.crash(worker);
-            }
-            control.sleep(MS((seed * 11 + round * 5) % 3_000)).await;
-            if !control.is_up(worker) {
-                control.restart(worker);
-            }
-        }
-    })
-}
-
-#[cfg(feature = "long")]
-#[test]
-fn non_idempotent_call_runs_at_most_once() {
-    check(6, |seed| {
-        let runs = ExecutionCounts::default();
-        let seen = runs.clone();
-        simulation(seed, &runs).host("caller", move |network| {
-            let runs = seen.clone();
-            async move {
-                runs.lock().unwrap().clear();
-                let clock = network.clock();
-                let pay = Pay::caller(&network)
-                    .build()
-                    .with_timeout(Duration::from_secs(3));
-                for number in 0..300_u64 {
-                    // Allow some slack, because executors run in steps and clocks drift. If this
-                    // host was paused, the call ends as soon as the host resumes.
-                    let call = pin!(pay.call(number));
-                    let late = pin!(clock.sleep(MS(3_100)));
-                    let Either::Left((result, _)) = select(call, late).await else {
-                        panic!("call {number} exceeded its timeout");
-                    };
-                    let count = runs.lock().unwrap().get(&number).copied().unwrap_or(0);
-                    assert!(count <= 1, "call {number} has run {count} times");
-                    match result {
-                        Ok(reply) => assert_eq!((reply, count), (number, 1)),
-                        Err(error) => assert!(error.may_have_applied() || count == 0, "{error}"),
-                    }
-                    clock.sleep(MS(20)).await;
-                }
-                clock.sleep(Duration::from_secs(5)).await;
-                let runs = runs.lock().unwrap();
-                assert!(runs.values().all(|count| *count == 1), "{runs:?}");
-                Ok(())
-            }
-        })
-    });
 }

@@ -13,7 +13,9 @@ use smalti::functions::{CallError, Caller, Handler};
 use smalti_sim::sleep;
 
 use super::records::{HandlerRecord, ProbeRecord, RpcRecord, RunningFunction};
-use super::steps::{CONCURRENT_CALLS, CallShape, CallerKind, HandlerKind, STREAMED_REPLIES};
+use super::steps::{
+    CALL_DELAY, CONCURRENT_CALLS, CallShape, CallerKind, HandlerKind, STREAMED_REPLIES,
+};
 use crate::api::actions::{Argument, FunctionCall};
 use crate::api::engine::{Completion, Script};
 use crate::api::journal::Stamp;
@@ -111,6 +113,10 @@ impl AppProcess {
         match (call, CallShape::of(call, argument)) {
             (FunctionCall::CallMany, Some(shape)) => {
                 join_all((0..CONCURRENT_CALLS).map(|_| self.call_once(shape))).await;
+            }
+            (FunctionCall::CallLater, Some(shape)) => {
+                sleep(CALL_DELAY).await;
+                self.call_once(shape).await;
             }
             (_, Some(shape)) => drop(self.call_once(shape).await),
             (FunctionCall::DropHandler, _) => self.drop_handlers(),

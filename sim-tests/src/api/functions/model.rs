@@ -127,7 +127,9 @@ impl Journal {
             points.push(DRAIN_EXPIRED);
             return Ok(None);
         }
-        if is_lost && self.faults.iter().any(|it| self.can_lose(it, call)) {
+        // A fault also inflates the RTT, from which a caller derives the time of its last attempt.
+        let is_early = matches!(error, CallError::Busy) && !has_expired;
+        if (is_lost || is_early) && self.faults.iter().any(|it| self.can_lose(it, call)) {
             return Ok(Some(CALL_FAULT));
         }
         if !has_expired {

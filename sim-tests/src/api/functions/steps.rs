@@ -8,6 +8,8 @@ use crate::api::actions::{Argument, FunctionCall};
 pub(super) const STREAMED_REPLIES: usize = 3;
 /// The number of concurrent calls of [`FunctionCall::CallMany`].
 pub(super) const CONCURRENT_CALLS: usize = 8;
+/// The delay of [`FunctionCall::CallLater`]. After a freeze, its timer precedes those of the node.
+pub(super) const CALL_DELAY: Duration = Duration::from_millis(130);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::api) enum HandlerKind {
@@ -71,7 +73,7 @@ impl CallShape {
             read_pause: Duration::ZERO,
         };
         match call {
-            FunctionCall::Call | FunctionCall::CallMany => {}
+            FunctionCall::Call | FunctionCall::CallMany | FunctionCall::CallLater => {}
             FunctionCall::CallIdempotent => shape.caller = CallerKind::Idempotent,
             FunctionCall::CallRemote => shape.caller = CallerKind::Remote,
             FunctionCall::CallRouted => shape.key = Some(argument.key()),
@@ -125,6 +127,7 @@ pub(in crate::api) fn describe(call: FunctionCall, argument: Argument) -> String
     }
     match (call, CallShape::of(call, argument)) {
         (FunctionCall::CallMany, Some(shape)) => format!("{CONCURRENT_CALLS} calls of {shape:?}"),
+        (FunctionCall::CallLater, Some(shape)) => format!("sleep({CALL_DELAY:?}), call {shape:?}"),
         (_, Some(shape)) => format!("call {shape:?}"),
         (FunctionCall::DropHandler, _) => "drop(handlers)".to_owned(),
         (FunctionCall::DropCallers, _) => "drop(callers)".to_owned(),
