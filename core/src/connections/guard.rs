@@ -9,7 +9,7 @@ use smalti_discovery::connections::{ConnectionUse, SlotInput};
 
 use super::LinkError;
 use super::link::{Link, Protocol};
-use super::pool::{AdmittedConnection, Pool};
+use super::pool::{AdmittedConnection, ConnectionPool};
 use crate::runtime::Connection;
 use crate::task::warn_limited;
 
@@ -18,7 +18,7 @@ use crate::task::warn_limited;
 pub(crate) struct ConnectionGuard(Arc<GuardedUse>);
 
 struct GuardedUse {
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
     admitted: Arc<AdmittedConnection>,
     /// The kind of the use when the guard was created.
     kind: ConnectionUse,
@@ -28,7 +28,7 @@ struct GuardedUse {
 impl ConnectionGuard {
     /// Creates the guard for a use that the pool has already counted.
     pub(super) fn new(
-        pool: Arc<Pool>,
+        pool: Arc<ConnectionPool>,
         admitted: Arc<AdmittedConnection>,
         kind: ConnectionUse,
     ) -> Self {

@@ -31,7 +31,7 @@ pub(crate) use handshake::LocalIdentity;
 use handshake::PeerHello;
 pub(crate) use liveness::{Liveness, PeerWatch, Suspects};
 use loopback::Loopback;
-use pool::{Acquired, DialResult, Pool, SlotKey};
+use pool::{Acquired, ConnectionPool, DialResult, SlotKey};
 pub use refusals::RefusalReason;
 pub use relay_fallback::PeerPath;
 pub(crate) use relay_fallback::RelayRequest;
@@ -79,7 +79,7 @@ struct ConnectionsShared {
     local: LocalIdentity,
     addresses: AddressBook,
     liveness: Liveness,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
     relays: Mutex<RelayUsage>,
     protocols: Protocols,
     relay_requests: mpsc::UnboundedSender<RelayRequest>,
@@ -154,7 +154,7 @@ impl Connections {
         endpoint.require_admission();
         let connections = Self(Arc::new(ConnectionsShared {
             liveness: Liveness::start(&tasks, local.peer, heartbeat_interval),
-            pool: Pool::new(tasks.clone(), local.peer),
+            pool: ConnectionPool::new(tasks.clone(), local.peer),
             tasks,
             endpoint,
             advertised,

@@ -64,7 +64,7 @@ impl AdmittedConnection {
 /// The result of a dial, once it has ended.
 pub(super) type DialResult = Option<Result<(), LinkError>>;
 
-/// The result of [`Pool::acquire`].
+/// The result of [`ConnectionPool::acquire`].
 pub(super) enum Acquired {
     Guard(ConnectionGuard),
     /// The caller must dial, report the end of the dial, and then send its result.
@@ -73,7 +73,7 @@ pub(super) enum Acquired {
 }
 
 /// The connections of a node.
-pub(super) struct Pool {
+pub(super) struct ConnectionPool {
     pub(super) tasks: Tasks,
     local: PeerId,
     /// The number of protocol violations by peers.
@@ -133,7 +133,7 @@ impl SlotResources {
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     pub(super) fn new(tasks: Tasks, local: PeerId) -> Arc<Self> {
         Arc::new(Self {
             tasks,
@@ -321,7 +321,7 @@ impl Pool {
 
 /// A guard that ends a handshake when it is dropped.
 pub(super) struct RunningHandshake<'a> {
-    pool: &'a Pool,
+    pool: &'a ConnectionPool,
     key: SlotKey,
 }
 
