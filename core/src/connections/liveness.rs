@@ -35,14 +35,23 @@ struct LivenessShared {
 
 struct LivenessState {
     detector: Detector,
-    /// All admitted connections, including replaced ones that are still in use.
-    connections: BTreeMap<PeerId, Vec<Arc<dyn Connection>>>,
+    connections: BTreeMap<PeerId, PeerConnections>,
 }
 
-fn sample(connections: Option<&Vec<Arc<dyn Connection>>>) -> Sample {
-    let all = || connections.into_iter().flatten();
+#[derive(Default)]
+struct PeerConnections {
+    /// All admitted connections, including replaced ones that are still in use.
+    open: Vec<Arc<dyn Connection>>,
+    /// The packets of the closed connections. If the total fell at a close, the detector would miss
+    /// a heartbeat in the same sample, and could suspect a healthy peer.
+    closed_received: u64,
+}
+
+fn sample(connections: Option<&PeerConnections>) -> Sample {
+    let all = || connections.into_iter().flat_map(|it| &it.open);
+    let closed = connections.map_or(0, |it| it.closed_received);
     Sample {
-        received: all().map(|it| it.received()).sum(),
+        received: closed + all().map(|it| it.received()).sum::<u64>(),
         rtt: all().map(|it| it.rtt()).min().unwrap_or_default(),
     }
 }
@@ -132,6 +141,7 @@ impl Liveness {
                 .connections
                 .entry(peer)
                 .or_default()
+                .open
                 .push(connection.clone());
             state.detector.connected(peer, incarnation);
         });
@@ -173,7 +183,8 @@ impl Liveness {
                         // The datagram is a probe, which the peer's transport acknowledges. A send
                         // error can be ignored: it means that the connection has closed, and the
                         // detector then correctly sees no acknowledgement.
-                        if let Some(newest) = connections.get(&peer).and_then(|all| all.last()) {
+                        if let Some(newest) = connections.get(&peer).and_then(|all| all.open.last())
+                        {
                             let _ = newest.send_datagram(Bytes::new());
                         }
                     }
@@ -191,8 +202,9 @@ impl Drop for Monitored<'_> {
         let peer = self.1.peer();
         self.0.update(|state| {
             let all = state.connections.entry(peer).or_default();
-            all.retain(|it| !Arc::ptr_eq(it, self.1));
-            if all.is_empty() {
+            all.open.retain(|it| !Arc::ptr_eq(it, self.1));
+            all.closed_received += self.1.received();
+            if all.open.is_empty() {
                 state.connections.remove(&peer);
             }
         });

@@ -166,7 +166,7 @@ impl Default for Faults {
 pub(crate) struct SimSource {
     pub(crate) member: Member,
     committed_log: Rc<Vec<Entry>>,
-    first_retained: Index,
+    pub(crate) first_retained: Index,
     pub(crate) commit: Index,
     /// The entries above the commit index, which are never committed.
     tail: Vec<Entry>,
