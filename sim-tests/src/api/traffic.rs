@@ -5,6 +5,7 @@
 
 use super::actions::{ARGUMENTS, Argument, FunctionCall, NodeAction, StepAction, StreamCall};
 use super::generator::{Dice, FAULTS};
+use super::streams::steps::ProducerSettings;
 use super::world::{NodeSettings, Subject, WorldSetup, WorldStep};
 
 const PAUSE: StepAction = StepAction::Node(NodeAction::Pause);
@@ -229,7 +230,7 @@ impl StepWriter<'_> {
                 let slow = self.dice.pick(&[other, other, node]);
                 let neighbour = self.dice.pick(&[node, node, other]);
                 match self.dice.below(4) {
-                    0 => {}
+                    0 => self.steps.clear(),
                     1 => self.add_if(
                         neighbour,
                         StepAction::Stream(Filter),
@@ -238,14 +239,16 @@ impl StepWriter<'_> {
                     _ => self.add_stream(neighbour, &[Consume, Consume, Filter, Tap]),
                 }
                 self.add_stream(slow, &[Consume, ReadSlowly, ReadSlowly, ReadSlowly, Tap]);
-                self.add_stream(node, &[Pace]);
+                let is_any = self.dice.percent(50);
+                let fits = |it| is_any || ProducerSettings::of(it).is_default();
+                self.add_if(node, StepAction::Stream(Pace), fits);
                 let stall_min = self.dice.pick(&[None, Some(0), Some(11)]);
                 if let Some(seconds) = stall_min {
                     let fits = |it: Argument| it.handle() == 0 && it.pause().as_secs() >= seconds;
                     self.add_if(slow, StepAction::Stream(Stall), fits);
                 }
                 self.add_stream(node, &[Flood]);
-                self.then_after(&[1_000, 13_000]);
+                self.then_after(&[2_000 + 1_000 * stall_min.unwrap_or(0)]);
                 self.add_stream(node, &[Close, Pace]);
             }
             // A new producer meets the close of an idle connection.
@@ -297,6 +300,7 @@ impl StepWriter<'_> {
                 self.add_if(node, freeze, |it| {
                     it.outage().is_some_and(|it| it.as_secs() > 10)
                 });
+                self.then_after(&[11_500]);
                 self.add_function(node, &calls);
             }
             // A handler crashes, and stays down.

@@ -23,7 +23,7 @@ pub(in crate::api) struct ProducerSettings {
 }
 
 impl ProducerSettings {
-    pub(super) fn of(argument: Argument) -> Self {
+    pub(in crate::api) fn of(argument: Argument) -> Self {
         use LagPolicy::{Disconnect, Fold, History, Wait};
         let policies = [Disconnect, Disconnect, Disconnect, Wait, History, Fold];
         let policy = policies[usize::from(argument.0 / 20) % policies.len()];
@@ -31,6 +31,10 @@ impl ProducerSettings {
             policy,
             needs_consumer: matches!(policy, Disconnect | Wait) && argument.0 % 5 != 4,
         }
+    }
+
+    pub(in crate::api) fn is_default(self) -> bool {
+        self.policy == LagPolicy::Disconnect && self.needs_consumer
     }
 
     pub(super) const fn has_history(self) -> bool {
