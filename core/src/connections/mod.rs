@@ -38,6 +38,7 @@ pub(crate) use relay_fallback::RelayRequest;
 use requests::Limits;
 pub(crate) use requests::Permit;
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
@@ -433,10 +434,15 @@ impl Connections {
         let handshake = self.0.pool.begin_handshake(SlotKey::of(&*connection));
         let _handshake = handshake.inspect_err(|error| connection.close(error.close_code(), ""))?;
         let hellos = handshake::exchange(&connection, &self.0.local);
-        let result = match self.tasks().timeout(HELLO_TIMEOUT, "hello", hellos).await {
-            Some(result) => result,
-            None => Err(LinkError::HelloTimeout { peer }),
-        };
+        let runtime = self.tasks().runtime();
+        let started = runtime.now();
+        let result = self.tasks().timeout(HELLO_TIMEOUT, "hello", hellos).await;
+        // Safety: after a pause, the peer's hello can still be in the socket's buffer although the
+        // peer has closed the connection. A call on it would have an unknown outcome.
+        let is_in_time =
+            runtime.now().since(started) <= HELLO_TIMEOUT || mutant!(PausedConnectionUsed);
+        let result = result.filter(|_| is_in_time);
+        let result = result.unwrap_or(Err(LinkError::HelloTimeout { peer }));
         match result {
             Ok(peer_hello) => {
                 self.0.addresses.observe(peer, connection.remote_address());
