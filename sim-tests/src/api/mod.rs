@@ -9,9 +9,9 @@
 //! | `engine`, `faults` | The script that runs the steps and injects the faults |
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
-//! | `groups`, `map`, `leases`, `guest`, `streams`, `functions` | The calls of each feature, and its model |
+//! | `groups`, `map`, `leases`, `guest`, `streams`, `functions` | Each feature and its model |
 //! | `operator` | The admin commands and `forget`, and their oracle |
-//! | `journal`, `context`, `reach` | What the application has done and seen, and what that permits |
+//! | `journal`, `context`, `reach` | What the application has seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
 //! | `excuses` | The failures that the oracles accept |
 

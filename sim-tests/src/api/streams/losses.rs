@@ -125,7 +125,8 @@ impl ObservedPair<'_> {
             .get(ranks.start)
             .map(|it| it.queued().time);
         format!(
-            "{text}: ranks {ranks:?} of {}, sent at {queued:?}, from n{} ({:?} {}) to n{} ({:?} {})",
+            "{text}: ranks {ranks:?} of {}, sent at {queued:?}, \
+             from n{} ({:?} {}) to n{} ({:?} {})",
             self.producer.sent.len(),
             node(self.producer.process),
             self.producer.settings,
