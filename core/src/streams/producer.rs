@@ -83,8 +83,9 @@ pub struct Producer<D> {
     sender: u64,
     /// The number of sends since this handle last yielded.
     ready: AtomicU32,
-    /// Whether this handle counts in [`ProducerCore::closing`].
-    is_closing: bool,
+    /// The next sequence number at the close, while this handle counts in
+    /// [`ProducerCore::closing`].
+    closed_at: Option<u64>,
     message: PhantomData<fn(D)>,
 }
 
@@ -95,7 +96,7 @@ impl<D: Datum> Producer<D> {
             sender: core.senders.fetch_add(1, Ordering::Relaxed),
             core,
             handle: Some(handle),
-            is_closing: false,
+            closed_at: None,
             ready: AtomicU32::new(0),
             message: PhantomData,
         }
@@ -247,7 +248,7 @@ impl<D: Datum> Producer<D> {
 
 impl<D> Producer<D> {
     fn end_closing(&mut self) {
-        if std::mem::take(&mut self.is_closing) {
+        if self.closed_at.take().is_some() {
             self.core.closing.fetch_sub(1, Ordering::Release);
             self.core.fanout.worker.notify_one();
         }
@@ -363,7 +364,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
     ///
     /// # Errors
     /// Returns [`ErrorKind::Unavailable`] if an ordinary consumer may have missed a message since
-    /// the producer was built. The error names that consumer's node and the cause, such as a lost
+    /// it first subscribed. The error names that consumer's node and the cause, such as a lost
     /// connection or a disconnection. The other consumers have been drained nevertheless. A loss
     /// that a history has repaired does not count. The call can fail although all messages have
     /// arrived, because an acknowledgement can be lost.
@@ -371,12 +372,13 @@ impl<D: Datum> Sink<D> for Producer<D> {
         if self.handle.is_some() {
             // The worker must see this count as soon as the last handle is gone.
             self.core.closing.fetch_add(1, Ordering::Release);
-            self.is_closing = true;
+            self.closed_at = Some(self.core.fanout.next());
             self.handle = None;
         }
         let core = &self.core;
         let mut result = Ok(());
-        if core.retire.is_cancelled() || core.fanout.poll_taken(cx, self.sender).is_pending() {
+        let end = self.closed_at.unwrap_or_default();
+        if core.retire.is_cancelled() || core.fanout.poll_taken(cx, self.sender, end).is_pending() {
             result = ready!(core.fanout.poll_result(cx, self.sender));
         }
         self.end_closing();
@@ -395,7 +397,7 @@ impl<D> Clone for Producer<D> {
         Self {
             core: self.core.clone(),
             handle: self.handle.clone(),
-            is_closing: false,
+            closed_at: None,
             sender: self.core.senders.fetch_add(1, Ordering::Relaxed),
             ready: AtomicU32::new(0),
             message: PhantomData,
@@ -641,7 +643,8 @@ impl<D: Datum> ProducerBuilder<D> {
     /// The consumer receives the reason [`TooSlow`](super::UnsubscribeReason::TooSlow). If the
     /// producer has a [history](Self::with_history), the consumer catches up from the history
     /// instead of being disconnected. With `false`, sending and `close` wait for the slowest
-    /// ordinary consumer, which can block the producer indefinitely.
+    /// ordinary consumer, which can block the producer indefinitely. Sending then also waits while
+    /// such a consumer replays the history.
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self

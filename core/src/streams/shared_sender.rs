@@ -295,7 +295,7 @@ impl SendChannel {
         self.until(|state| state.is_none_or(differs)).await
     }
 
-    /// Returns whether the channel has ended with its connection, and not at the consumer's request.
+    /// Returns whether the channel has ended with its connection instead of being closed.
     pub(super) fn is_lost(&self) -> bool {
         self.shared.lock().lost.contains(&self.id)
     }

@@ -87,7 +87,7 @@ pub(super) async fn serve(subscription: AcceptedSubscription) {
         // Safety: the transport can hold minutes of messages, which a shutdown would discard after
         // `close` has returned. The subscription therefore lasts until they have arrived.
         channel.finish();
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     let event = crate::select! {
         () = watching => if channel.is_lost() { Event::Lost(id) } else { Event::Ended(id) },

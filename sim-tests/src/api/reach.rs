@@ -29,6 +29,16 @@ impl Journal {
         })
     }
 
+    /// Returns whether `process` has started shortly before `at` together with another node, whose
+    /// empty catalog it can have synced first.
+    pub(super) fn has_started_with_peer(&self, process: ProcessIndex, at: Stamp) -> bool {
+        let process = self.process(process);
+        let around = process.started.minus(DISCOVERY).until(at);
+        let mut others = self.processes.iter().filter(|it| it.node != process.node);
+        at < process.started.plus(DISCOVERY)
+            && others.any(|it| around.contains(it.started.until(it.started)))
+    }
+
     /// Returns whether `process` is a restarted bootstrap peer, which the other nodes may not have
     /// dialled again by `at`.
     pub(super) fn is_isolated(&self, process: ProcessIndex, at: Stamp) -> bool {

@@ -98,11 +98,13 @@ struct Usage {
     requests_len: usize,
     /// The size of the last replies that have released their slots.
     replies_len: usize,
+    /// The size of the last replies that wait in their slots.
+    held_len: usize,
 }
 
 impl Usage {
     const fn len(self) -> usize {
-        self.requests_len + self.replies_len
+        self.requests_len + self.replies_len + self.held_len
     }
 
     /// Returns this usage after a part of it has changed from `old` to `new`.
@@ -112,6 +114,7 @@ impl Usage {
             slots: self.slots - old.slots + new.slots,
             requests_len: self.requests_len - old.requests_len + new.requests_len,
             replies_len: self.replies_len - old.replies_len + new.replies_len,
+            held_len: self.held_len - old.held_len + new.held_len,
         }
     }
 }
@@ -236,6 +239,11 @@ impl Admission {
     pub fn begin_reply(&mut self, now: Instant, id: AdmissionId, len: usize) {
         if *self.state(id) == CallState::Running && !self.release_slot(id, len) {
             self.replies.insert(id, len);
+            let usage = Usage {
+                held_len: len,
+                ..self.calls[&id].usage
+            };
+            self.charge(id, usage);
         }
         self.expire(now);
     }
@@ -516,6 +524,11 @@ mod tests {
         handler.begin_reply(START, first, 1 << 20);
         assert!(!is_admitted(&mut handler, A, 0));
         handler.begin_reply(START, second, 1 << 19);
+        handler.remove(START, second);
+        assert!(!is_admitted(&mut handler, A, 0), "a waiting reply counts");
+        handler.remove(START, first);
+        let third = submit(&mut handler);
+        handler.begin_reply(START, third, 1 << 19);
         assert!(!is_admitted(&mut handler, A, 1 << 19));
         assert!(is_admitted(&mut handler, A, 1 << 18));
         assert!(is_admitted(&mut handler, B, 2 << 20));

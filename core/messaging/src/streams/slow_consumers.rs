@@ -11,7 +11,9 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::cell::LazyCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, VecDeque};
 
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
@@ -157,6 +159,9 @@ pub struct SlowConsumerRule {
     /// The subscription that had room at the last search. Trying it first makes the cost of a
     /// decision independent of the number of consumers.
     fastest: SubscriptionId,
+    /// The next victims while the queues remain at the limit. Searching for each one separately
+    /// would take quadratic time.
+    victims: VecDeque<SubscriptionId>,
 }
 
 impl SlowConsumerRule {
@@ -167,6 +172,7 @@ impl SlowConsumerRule {
             config,
             stopped: BTreeSet::new(),
             fastest: SubscriptionId(0),
+            victims: VecDeque::new(),
         }
     }
 
@@ -185,51 +191,97 @@ impl SlowConsumerRule {
         };
     }
 
-    /// Returns whether closing one of several handles waits until `backlog` has left the queue.
+    /// Returns whether senders wait while an ordinary consumer reads from the history.
+    ///
+    /// Safety: new messages could otherwise displace those that the consumer has not read yet.
     #[must_use]
-    pub fn delays_close(&self, backlog: &Backlog) -> bool {
-        backlog.oldest.is_some()
+    pub const fn waits_for_replay(&self) -> bool {
+        !self.config.disconnect_lagging
+    }
+
+    /// Returns whether one of several handles, which was closed before the message `end`, still
+    /// waits for `backlog`.
+    #[must_use]
+    pub fn delays_close(&self, backlog: &Backlog, end: u64) -> bool {
+        backlog.oldest.is_some_and(|oldest| oldest < end)
             && backlog.kind != SubscriptionKind::BestEffort
             && !(self.config.disconnect_lagging && self.stopped.contains(&backlog.id))
     }
 
-    /// Decides about the next message.
+    /// Decides about the next message. After an eviction, the caller must decide again before the
+    /// queues change in any other way.
     pub fn decide(&mut self, backlogs: &impl Backlogs) -> Decision {
+        let is_at_limit = backlogs.len_bytes() >= self.config.limit.max(1);
+        if is_at_limit && let Some(id) = self.victims.pop_front() {
+            return Decision::Evict(id);
+        }
+        self.victims.clear();
         if let Some(id) = self.stopped_victim(backlogs) {
             return Decision::Evict(id);
         }
         if let Some(id) = self.full_buffer(backlogs) {
             return Decision::Wait(id);
         }
-        if backlogs.len_bytes() < self.config.limit.max(1) {
-            return Decision::Accept;
+        if is_at_limit {
+            self.decide_at_limit(backlogs)
+        } else {
+            Decision::Accept
         }
+    }
+
+    /// Evicts best-effort consumers first, then stopped ones, and then those that are furthest
+    /// behind.
+    fn decide_at_limit(&mut self, backlogs: &impl Backlogs) -> Decision {
         let is_best_effort = |it: &Backlog| it.kind == SubscriptionKind::BestEffort;
-        let order = |it: &Backlog| (is_best_effort(it) && it.is_full, it.len_bytes);
-        match backlogs.iter().max_by_key(order) {
-            None => Decision::Accept,
-            Some(last) if is_best_effort(&last) || self.holds_back_another(&last, backlogs) => {
-                Decision::Evict(last.id)
+        let mut behind = Vec::from_iter(backlogs.iter().filter(|it| it.oldest.is_some()));
+        let mut taps = Vec::from_iter(behind.iter().copied().filter(is_best_effort));
+        taps.sort_by_key(|it| Reverse(it.len_bytes));
+        // Safety: best-effort consumers share the size of one buffer. With more, they could cause
+        // the eviction of an ordinary consumer.
+        let mut taps_len: usize = taps.iter().map(|it| it.len_bytes).sum();
+        for tap in &taps {
+            if tap.is_full || taps_len >= self.buffer_len_max() {
+                taps_len -= tap.len_bytes;
+                self.victims.push_back(tap.id);
             }
-            Some(last) => Decision::Wait(last.id),
+        }
+        // Liveness: several stopped consumers can reach the limit before any buffer is full.
+        if self.victims.is_empty() && self.may_evict_stopped(backlogs) {
+            let stopped = behind.iter().filter(|it| self.stopped.contains(&it.id));
+            self.victims.extend(stopped.map(|it| it.id));
+        }
+        let mut blocker = None;
+        if self.victims.is_empty() {
+            let starved_since = self.starved_since(backlogs);
+            let is_protected = |it: &&Backlog| !is_best_effort(it) && starved_since <= it.oldest;
+            let protected = behind.iter().filter(is_protected);
+            blocker = protected.max_by_key(|it| it.len_bytes).copied();
+            behind.retain(|it| blocker.is_none_or(|blocker| it.len_bytes > blocker.len_bytes));
+            behind.sort_by_key(|it| Reverse(it.len_bytes));
+            self.victims.extend(behind.iter().map(|it| it.id));
+        }
+        match self.victims.pop_front() {
+            Some(id) => Decision::Evict(id),
+            None => blocker.map_or(Decision::Accept, |it| Decision::Wait(it.id)),
         }
     }
 
     /// Returns a stopped consumer whose buffer is full, unless the producer must wait for it.
     fn stopped_victim(&self, backlogs: &impl Backlogs) -> Option<SubscriptionId> {
-        // Safety: if no ordinary consumer reads, the producer would go offline and wait anyway, so
-        // the eviction would only lose messages.
-        let may_evict_ordinary = || {
-            self.config.disconnect_lagging
-                && (!self.config.needs_consumer
-                    || ordinary(backlogs).any(|it| !self.stopped.contains(&it.id))
-                    || mutant!(StoppedSoleConsumerDropped))
-        };
+        let may_evict = LazyCell::new(|| self.may_evict_stopped(backlogs));
         let mut stopped = self.stopped.iter().filter_map(|id| backlogs.get(*id));
-        let is_victim = |it: &Backlog| {
-            it.is_full && (it.kind == SubscriptionKind::BestEffort || may_evict_ordinary())
-        };
+        let is_victim =
+            |it: &Backlog| it.is_full && (it.kind == SubscriptionKind::BestEffort || *may_evict);
         stopped.find(is_victim).map(|it| it.id)
+    }
+
+    /// Safety: if no ordinary consumer reads, the producer would go offline and wait anyway, so an
+    /// eviction would only lose messages.
+    fn may_evict_stopped(&self, backlogs: &impl Backlogs) -> bool {
+        self.config.disconnect_lagging
+            && (!self.config.needs_consumer
+                || ordinary(backlogs).any(|it| !self.stopped.contains(&it.id))
+                || mutant!(StoppedSoleConsumerDropped))
     }
 
     /// Returns a consumer for whose buffer the sender must wait.
@@ -248,17 +300,22 @@ impl SlowConsumerRule {
         }
     }
 
-    /// Returns whether another consumer has received later messages than the oldest one of `slow`,
-    /// and now has nothing to receive.
+    /// Returns the latest message of any ordinary consumer that now has nothing to receive. A
+    /// backlog with an older message holds back that consumer.
     ///
     /// Safety: an eviction loses messages, so another consumer must gain from it. A consumer of an
     /// idle topic has nothing to receive either, but is not waiting for these messages.
-    fn holds_back_another(&self, slow: &Backlog, backlogs: &impl Backlogs) -> bool {
-        let is_held_back = |it: Backlog| {
-            it.oldest.is_none() && (it.last_sent > slow.oldest || mutant!(IdleTopicHeldBack))
-        };
-        self.config.disconnect_lagging
-            && (ordinary(backlogs).any(is_held_back) || mutant!(SoleSlowConsumerDropped))
+    fn starved_since(&self, backlogs: &impl Backlogs) -> Option<u64> {
+        let mut starved = ordinary(backlogs).filter(|it| it.oldest.is_none());
+        if !self.config.disconnect_lagging {
+            None
+        } else if mutant!(SoleSlowConsumerDropped)
+            || mutant!(IdleTopicHeldBack) && starved.next().is_some()
+        {
+            Some(u64::MAX)
+        } else {
+            starved.filter_map(|it| it.last_sent).max()
+        }
     }
 }
 

@@ -145,12 +145,12 @@ impl Fanout {
         std::mem::take(&mut self.lock().notices.inputs)
     }
 
-    /// Polls until the writers have taken the messages for which closing a handle waits. A closed
-    /// queue is never ready.
-    pub(in super::super) fn poll_taken(&self, cx: &Context<'_>, sender: u64) -> Poll<()> {
+    /// Polls until the writers have taken the messages before `end`, for which closing a handle
+    /// waits. A closed queue is never ready.
+    pub(in super::super) fn poll_taken(&self, cx: &Context<'_>, sender: u64, end: u64) -> Poll<()> {
         self.poll_until(cx, sender, |state| {
             let queues = queue_view!(state, self.capacity);
-            let is_awaited = queues.iter().any(|it| state.rule.delays_close(&it));
+            let is_awaited = queues.iter().any(|it| state.rule.delays_close(&it, end));
             (!state.closed && !is_awaited).then_some(())
         })
     }
@@ -192,6 +192,8 @@ impl FanoutState {
             QueueStatus::Offline
         } else if self.is_behind_locally(capacity) {
             QueueStatus::Full(None)
+        } else if let Some(id) = self.awaited_replay() {
+            QueueStatus::Full(Some(id))
         } else if self.may_have_full_buffer(capacity) {
             self.apply_rule(capacity)
         } else {
@@ -219,6 +221,15 @@ impl FanoutState {
         let undelivered = self.undelivered.as_ref();
         unfolded.is_some_and(|bytes| bytes >= BYTES_MAX as u64)
             || undelivered.is_some_and(|it| capacity.is_reached(it.len(), it.bytes()))
+    }
+
+    /// Returns a subscription that reads from the history, if senders must wait for it.
+    fn awaited_replay(&self) -> Option<SubscriptionId> {
+        if !self.rule.waits_for_replay() {
+            return None;
+        }
+        let mut replaying = self.readers.keys().copied();
+        replaying.find(|id| !self.best_effort.contains(id))
     }
 
     /// Returns `false` if the queues are too short for any buffer to be full.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::{join, join3};
 use serde::{Deserialize, Serialize};
-use smalti_core::streams::{Consumer, Producer, TrySendError};
+use smalti_core::streams::{Consumer, Producer, Retention, Start, TrySendError};
 use smalti_core::{Criteria, ErrorKind, Network};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
@@ -351,4 +351,41 @@ fn a_send_after_a_long_pause_waits_for_a_new_subscription() {
             control.resume("job");
         });
     simulation.run().expect("both messages arrive");
+}
+
+#[test]
+fn a_producer_that_waits_for_the_slowest_consumer_also_waits_for_a_replay() {
+    on_node(async |node| {
+        let builder = node.streams().producer().disconnect_lagging(false);
+        let history = Retention::default().max_messages(500);
+        let mut producer = builder.with_history(history).build()?;
+        let message = |_| Bytes::from(vec![1; 10_000]);
+        producer.send_many((0..500).map(message)).await?;
+        let builder = node.streams().consumer().with_buffer_size(1);
+        let mut consumer = builder.start(Start::Oldest).build()?;
+        producer.when().subscribed().await?;
+        let sending = async {
+            export(&producer).await;
+            producer.close().await
+        };
+        let (closed, count) = join(sending, read(&mut consumer, MILLISECOND)).await;
+        assert_eq!(count, 500 + EXPORT_LEN);
+        Ok(closed?)
+    });
+}
+
+#[test]
+fn closing_a_clone_does_not_wait_for_later_messages() {
+    on_node(async |node| {
+        let mut consumer = node.streams().consume::<Bytes>();
+        let producer = node.streams().producer().with_buffer_size(100).build()?;
+        let mut clone = producer.clone();
+        let closing = async {
+            sleep(SECOND).await;
+            timeout(5 * SECOND, clone.close()).await
+        };
+        let reading = read(&mut consumer, 20 * MILLISECOND);
+        let (closed, (), _) = join3(closing, export(&producer), reading).await;
+        Ok(closed.ok_or("`close` is starved")??)
+    });
 }

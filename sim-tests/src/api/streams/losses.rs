@@ -288,7 +288,11 @@ impl ObservedPair<'_> {
         let waiting = self.producer.period.from.until(queued);
         let journal = self.journal;
         let is_saturated = journal.setup.bandwidth.is_some() && !journal.is_light(queued);
-        if is_saturated || journal.hides_peers(self.producer.process, waiting) {
+        let process = self.producer.process;
+        if is_saturated
+            || journal.hides_peers(process, waiting)
+            || journal.has_started_with_peer(process, queued)
+        {
             return Ok(Some(UNDISCOVERED_CONSUMER));
         }
         // The consumer may also have subscribed and then have lost the messages.
@@ -356,7 +360,13 @@ impl ObservedPair<'_> {
             _ if is_abandoned => needs_time,
             closing => closing.is_some_and(|closing| self.has_stopped(closing)),
         };
-        if (next.is_none() && ends_early) || self.may_be_disconnected(gap) {
+        // A subscription can be disconnected before any of its messages has arrived.
+        let mut lost = gap.clone();
+        if self.arrivals.range(..gap.start).next().is_none() {
+            let is_earlier = |it: &SentMessage| it.period.until < self.consumer.period.from;
+            lost.start = producer.sent[..gap.start].partition_point(is_earlier);
+        }
+        if (next.is_none() && ends_early) || self.may_be_disconnected(&lost) {
             return Ok(None);
         }
         if self.is_faulty(period) {

@@ -26,7 +26,7 @@ enum ClosingStep {
     Timeout,
 }
 
-/// What has happened to one consumer.
+/// The state of one consumer, as the test has caused it.
 #[derive(Clone, Copy, Debug, Default)]
 struct ConsumerModel {
     subscription: Option<SubscriptionId>,

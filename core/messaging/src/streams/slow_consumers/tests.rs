@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use super::*;
 
-/// Each message has one byte, so a buffer holds one message.
+/// Each message has one byte.
 const LIMIT: usize = 4;
 const MESSAGES: u64 = 6;
 
@@ -22,6 +22,8 @@ struct Consumer {
 struct QueueModel {
     consumers: Vec<Consumer>,
     next: u64,
+    /// The number of messages that a buffer holds without being full.
+    slack: usize,
     /// The number of backlogs that the rule has inspected.
     visits: Cell<usize>,
 }
@@ -43,7 +45,7 @@ impl Backlogs for QueueModel {
                 SubscriptionKind::Ordinary
             },
             len_bytes: consumer.queued.len(),
-            is_full: !consumer.queued.is_empty(),
+            is_full: consumer.queued.len() > self.slack,
             oldest: consumer.queued.first().copied(),
             last_sent: consumer.last_sent,
         })
@@ -73,6 +75,11 @@ impl QueueModel {
         consumers.filter(|it| !it.is_best_effort && !it.is_evicted)
     }
 
+    fn has_queued_tap(&self) -> bool {
+        let mut consumers = self.consumers.iter();
+        consumers.any(|it| it.is_best_effort && !it.queued.is_empty())
+    }
+
     /// Checks that an eviction loses only messages that the application has agreed to lose.
     fn check_eviction(&self, config: RuleConfig, victim: &Consumer) {
         assert!(!victim.queued.is_empty(), "needless eviction: {self:?}");
@@ -83,7 +90,9 @@ impl QueueModel {
         let frees_producer = victim.is_stopped && (has_reader || !config.needs_consumer);
         let is_held_back =
             |it: &Consumer| it.queued.is_empty() && it.last_sent > Some(victim.queued[0]);
-        let frees_consumer = self.len_bytes() >= LIMIT && self.ordinary().any(is_held_back);
+        let frees_consumer = self.len_bytes() >= LIMIT
+            && self.ordinary().any(is_held_back)
+            && !self.has_queued_tap();
         assert!(
             config.disconnect_lagging && (frees_producer || frees_consumer),
             "needless eviction: {self:?}"
@@ -99,6 +108,11 @@ impl QueueModel {
                     && (it.last_sent > Some(blocker.queued[0]) || self.len_bytes() < LIMIT)
             };
             assert!(!self.ordinary().any(is_starved), "starvation: {self:?}");
+            let has_reader = self
+                .ordinary()
+                .any(|it| !it.is_stopped && it.queued.is_empty());
+            let has_stopped = self.ordinary().any(|it| it.is_stopped);
+            assert!(!(has_reader && has_stopped), "starvation: {self:?}");
         }
     }
 
@@ -160,7 +174,8 @@ fn explore() {
     let [first, second] = [0, 1].map(Consumer::new);
     let casts = [
         vec![first.clone(), first.clone(), second.clone()],
-        vec![first.clone(), tap.clone(), second],
+        vec![first.clone(), tap.clone(), second.clone()],
+        vec![first.clone(), second, Consumer::new(2)],
         vec![first, tap],
     ];
     for consumers in casts {
@@ -170,10 +185,11 @@ fn explore() {
                 disconnect_lagging,
                 needs_consumer,
             };
-            let mut open = vec![QueueModel {
+            let mut open = Vec::from([0, 2].map(|slack| QueueModel {
                 consumers: consumers.clone(),
+                slack,
                 ..QueueModel::default()
-            }];
+            }));
             let mut seen = BTreeSet::new();
             while let Some(model) = open.pop() {
                 let successors = model.successors(config).into_iter();
@@ -221,6 +237,31 @@ fn a_decision_beside_lagging_consumers_inspects_one_backlog() {
     model.visits.set(0);
     assert_eq!(rule.decide(&model), Decision::Accept);
     assert_eq!(model.visits.get(), 1);
+}
+
+#[test]
+fn many_evictions_at_the_limit_take_linear_time() {
+    let lagging = Consumer {
+        queued: vec![0],
+        ..Consumer::new(0)
+    };
+    let mut model = QueueModel {
+        consumers: vec![lagging; 1_000],
+        ..QueueModel::default()
+    };
+    model.consumers.push(Consumer {
+        last_sent: Some(1),
+        ..Consumer::new(0)
+    });
+    let mut rule = SlowConsumerRule::new(RuleConfig {
+        limit: 1,
+        ..RuleConfig::default()
+    });
+    while let Decision::Evict(id) = rule.decide(&model) {
+        model.consumers[id.0 as usize].queued.clear();
+    }
+    assert_eq!(model.len_bytes(), 0);
+    assert!(model.visits.get() < 10_000, "{:?}", model.visits);
 }
 
 #[test]
