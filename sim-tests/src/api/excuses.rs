@@ -40,7 +40,7 @@ pub(super) const STREAM_FAULT: Excuse = Excuse {
 };
 
 pub(super) const UNDISCOVERED_CONSUMER: Excuse = Excuse {
-    name: "a consumer missed first messages after a fault, a joint start or on a saturated link",
+    name: "a consumer missed first messages after a fault or a restart, or on a saturated link",
     basis: "the idle timeout of 10 s, and the announce interval of up to 22.5 s",
     out_of: Some(SUBSCRIPTIONS),
     limit_ppm: 50_000,

@@ -29,14 +29,13 @@ impl Journal {
         })
     }
 
-    /// Returns whether `process` has started shortly before `at` together with another node, whose
-    /// empty catalog it can have synced first.
-    pub(super) fn has_started_with_peer(&self, process: ProcessIndex, at: Stamp) -> bool {
+    /// Returns whether `process` has started shortly before `at`, while another node was stopping
+    /// or starting. Its first sync can then have failed, or have found an empty catalog.
+    pub(super) fn has_started_during_restart(&self, process: ProcessIndex, at: Stamp) -> bool {
         let process = self.process(process);
         let around = process.started.minus(DISCOVERY).until(at);
-        let mut others = self.processes.iter().filter(|it| it.node != process.node);
-        at < process.started.plus(DISCOVERY)
-            && others.any(|it| around.contains(it.started.until(it.started)))
+        let mut others = self.faults.iter().filter(|it| it.node != process.node);
+        at < process.started.plus(DISCOVERY) && others.any(|it| it.period.overlaps(around))
     }
 
     /// Returns whether `process` is a restarted bootstrap peer, which the other nodes may not have

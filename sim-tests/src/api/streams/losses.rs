@@ -291,7 +291,7 @@ impl ObservedPair<'_> {
         let process = self.producer.process;
         if is_saturated
             || journal.hides_peers(process, waiting)
-            || journal.has_started_with_peer(process, queued)
+            || journal.has_started_during_restart(process, queued)
         {
             return Ok(Some(UNDISCOVERED_CONSUMER));
         }
