@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
 use smalti_base::wire::{
-    ChannelBinding, EXPORTER_LABEL, HELLO_LEN_MAX, Hello, NetworkSecret, Side, decode, encode_frame,
+    ChannelBinding, CloseCode, EXPORTER_LABEL, HELLO_LEN_MAX, Hello, NetworkSecret, Side, decode,
+    encode_frame,
 };
 
 use super::LinkError;
@@ -41,7 +42,7 @@ pub(super) async fn exchange(
         Err(LinkError::Stream(StreamError::Connection(ConnectionError::ClosedByPeer {
             code,
             reason,
-        }))) => Err(LinkError::Refused {
+        }))) if code != CloseCode::GRACEFUL_SHUTDOWN => Err(LinkError::Refused {
             peer: connection.peer(),
             code,
             reason: reason.to_string(),

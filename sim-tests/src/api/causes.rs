@@ -106,10 +106,17 @@ impl Journal {
         let is_client = call
             .handle
             .is_some_and(|it| self.handle(it).role == HandleRole::Client);
+        let is_early = call
+            .handle
+            .is_some_and(|it| self.handle(it).online > call.period.from);
         Some(match call.method {
             _ if self.command_of(call).is_some() => ADMIN_TIMEOUT + FAILOVER,
             Method::OpenOnline | Method::Acquire | Method::Watch => return None,
             Method::Open | Method::Read if is_client => timeout,
+            // A member that is not online yet may first have to catch up.
+            Method::Read if is_early && call.result == CallResult::Succeeded => {
+                timeout + Duration::from_secs(2)
+            }
             // This is the query timeout.
             Method::Read => Duration::from_secs(2),
             // A set of leases first releases its keys.

@@ -667,8 +667,8 @@ impl GroupWorker {
             }
             Output::ReadFailed(id, error) => {
                 if let Some((_, query)) = self.reads.remove(&id) {
-                    let reason = || self.stopped.clone().unwrap_or(Stopped::ShutDown);
-                    query(Err(QueryError::of(error, reason)));
+                    let reason = self.stopped.clone().unwrap_or(Stopped::ShutDown);
+                    query(Err(QueryError::of(error, || self.reported_reason(reason))));
                 }
             }
             Output::Claim(claim) => self.claim(claim),

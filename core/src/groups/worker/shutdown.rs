@@ -11,20 +11,24 @@ use crate::groups::worker::inbox::Event;
 use crate::observer;
 
 impl GroupWorker {
+    /// Returns the reason for a stop as the application has caused it. A node leaves its in-memory
+    /// groups when it shuts down, and shuts down a member to forget its copy.
+    pub(super) fn reported_reason(&self, reason: Stopped) -> Stopped {
+        let is_volatile = self.config().storage == consensus::Storage::InMemory;
+        match reason {
+            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
+            Stopped::ShutDown if self.is_discarded => Stopped::Left,
+            reason => reason,
+        }
+    }
+
     pub(super) fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
         self.parts.resources.set_demand(self.parts.group, 0);
         self.parts
             .resources
             .set_snapshots(self.parts.group, SnapshotNeeds::default());
-        // A node leaves its in-memory groups when it shuts down. Report the shutdown as the reason
-        // in that case.
-        let is_volatile = self.config().storage == consensus::Storage::InMemory;
-        let reason = match reason {
-            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
-            Stopped::ShutDown if self.is_discarded => Stopped::Left,
-            reason => reason,
-        };
+        let reason = self.reported_reason(reason);
         self.log.stopped(&reason);
         if let Some(on_deleted) = self
             .parts
