@@ -289,5 +289,17 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         let admission = StepAction::Guest(GuestCall::ReceiveCredentials);
         steps.insert(position, WorldStep::new(setup.nodes.len() - 1, admission));
     }
+    // Random steps rarely call `forget` on a member that has noticed the loss of its quorum.
+    if setup.guest.is_none() && dice.percent(3) {
+        let open = |node| WorldStep::new(node, StepAction::Group(GroupCall::OnlineWriter));
+        let freeze = WorldStep {
+            argument: Argument::LONG_FREEZE.0,
+            next_after_ms: Some(9_500),
+            ..WorldStep::new(0, StepAction::Node(NodeAction::Freeze))
+        };
+        let forget = WorldStep::new(1, StepAction::Group(GroupCall::Forget));
+        steps.splice(..0, [open(0), open(1), freeze, forget]);
+        steps.truncate(STEPS_MAX);
+    }
     steps
 }
