@@ -283,7 +283,7 @@ impl Journal {
     }
 
     /// Returns whether a member was opened or ended shortly before or during `period`.
-    fn changes_members(&self, period: Period) -> bool {
+    pub(super) fn changes_members(&self, period: Period) -> bool {
         let period = period.from.minus(self.propagation()).until(period.until);
         self.handles.iter().any(|handle| {
             let end = self.end_of(handle);

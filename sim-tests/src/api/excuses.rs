@@ -1,7 +1,7 @@
 //! The outcomes that the oracles accept although no call of the application explains them.
 
-use super::actions::NodeAction;
-use super::journal::{Declaration, FaultRecord, Journal, Period};
+use super::actions::{AdminCommand, NodeAction};
+use super::journal::{CallResult, Declaration, FaultRecord, Journal, Method, Period};
 use crate::Excuse;
 
 /// The coverage point that counts the calls and the leases of a run.
@@ -83,8 +83,17 @@ impl Journal {
 
     /// Returns whether an operator may have risked a loss by the end of `period`.
     fn is_forced(&self, period: Period) -> bool {
-        self.forced_commands()
-            .any(|(_, call)| call.period.from <= period.until)
+        // The generation that a guest has created on its own node counts once it is admitted.
+        let is_admitted = self.admitted.is_some_and(|at| at <= period.until);
+        let of_guest = self.calls.iter().filter(|call| {
+            is_admitted
+                && call.method == Method::Admin(Some(AdminCommand::Create))
+                && call.result == CallResult::Succeeded
+        });
+        let forced = self.forced_commands().map(|(_, call)| call);
+        forced
+            .chain(of_guest)
+            .any(|call| call.period.from <= period.until)
     }
 
     pub(super) fn excuse_failover(&self, period: Period) -> Option<Excuse> {

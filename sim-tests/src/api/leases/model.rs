@@ -180,7 +180,10 @@ impl Journal {
         };
         // The lease of a failed holder must first expire, and so must a request that it has made.
         let since = period.from.minus(EXPIRY).until(period.until);
-        if self.has_abandoned_session(since) {
+        // A leader that takes over from a leaving one starts the wait for an expiry again.
+        let restarted = since.from.minus(EXPIRY).until(since.until);
+        let has_new_leader = self.changes_members(since);
+        if self.has_abandoned_session(if has_new_leader { restarted } else { since }) {
             return Ok(None);
         }
         let excuse = self.excuse_outage(since);
