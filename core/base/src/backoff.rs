@@ -82,6 +82,16 @@ impl Backoff {
         }
     }
 
+    /// Returns a backoff that shortens each [`delay`](Self::delay) by up to a half.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn jittered(self) -> Self {
+        Self {
+            jitter: 0.5,
+            ..self
+        }
+    }
+
     /// Returns the delay after `doublings` doublings, without jitter.
     #[doc(hidden)]
     #[must_use]
@@ -110,11 +120,7 @@ impl Default for Backoff {
     /// Returns a backoff from 100 ms to 5 s with a jitter of 0.5, so that a consumer reconnects to
     /// a restarted producer within seconds.
     fn default() -> Self {
-        Self {
-            first: Duration::from_millis(100),
-            max: Duration::from_secs(5),
-            jitter: 0.5,
-        }
+        Self::exponential(Duration::from_millis(100), Duration::from_secs(5)).jittered()
     }
 }
 

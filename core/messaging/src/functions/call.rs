@@ -10,9 +10,10 @@ use smalti_base::time::{Duration, Instant};
 use super::CallRefusal;
 use super::pool::{Candidates, Pool, rendezvous};
 
-/// The pause before handlers that have refused a call are tried again.
+/// The pause before handlers that have refused a call are tried again. Without jitter, calls that
+/// were refused together would return together, and most of them would be refused again.
 const RETRY_BACKOFF: Backoff =
-    Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1));
+    Backoff::exponential(Duration::from_millis(10), Duration::from_secs(1)).jittered();
 
 /// The maximum number of running calls of one caller. A connection has a limited number of streams.
 /// Without this limit, the large or streaming calls of one slow function could use them all and
@@ -226,7 +227,8 @@ impl Router {
             self.full.clear();
             self.overflowing.clear();
             self.pauses += 1;
-            return RouterAction::Wait(RETRY_BACKOFF.nth(self.pauses - 1).min(deadline.since(now)));
+            let pause = RETRY_BACKOFF.delay(self.pauses, &mut pool.rng);
+            return RouterAction::Wait(pause.min(deadline.since(now)));
         };
         // The refusal could not arrive in time, and the call would end with an unknown outcome.
         let rtt = (candidates.rtt)(&peer).unwrap_or_default();

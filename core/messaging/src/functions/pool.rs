@@ -145,7 +145,7 @@ pub struct Pool {
     /// The time of the next rechecks of such handlers.
     unreached_recheck_at: Instant,
     pruned_at: Instant,
-    rng: ChaCha8Rng,
+    pub(super) rng: ChaCha8Rng,
     #[cfg(feature = "testing")]
     pub(super) mutant: Option<Mutant>,
 }

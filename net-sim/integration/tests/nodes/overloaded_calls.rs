@@ -69,3 +69,21 @@ fn a_node_limit_leaves_slots_for_other_nodes() {
     });
     simulation.run().unwrap();
 }
+
+#[test]
+fn calls_that_are_refused_together_do_not_return_together() {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.with_production_settings();
+    let simulation = simulation.service("server", async |network| {
+        let builder = Double::handler(&network).with_node_limit(1, usize::MAX);
+        let _handler = builder.serve(|number, _| ready(Ok(2 * number)))?;
+        pending().await
+    });
+    let simulation = simulation.host("client", async |network| {
+        let double = Double::caller(&network).with_timeout(Duration::from_secs(10));
+        let double = double.build();
+        let results = join_all((0..100).map(|number| double.call(number))).await;
+        Ok(results.into_iter().try_for_each(|it| it.map(drop))?)
+    });
+    simulation.run().unwrap();
+}
