@@ -143,8 +143,10 @@ impl GroupDescriptor {
 /// The groups in the node's store.
 pub(super) struct StoredGroups {
     /// The encoded descriptors. Each of these groups must have a running member, unless it is
-    /// [dormant](GroupDescriptor::dormancy).
+    /// [dormant](Groups::dormant_groups).
     descriptors: Mutex<BTreeMap<GroupId, Bytes>>,
+    /// The groups whose passive member has failed to start, each with the kind of the error.
+    failed: Mutex<BTreeMap<GroupId, ErrorKind>>,
     /// The groups that the store held when the node started, by name and signature.
     by_name: BTreeMap<(String, UniqueId), Vec<GroupId>>,
     /// The groups of which the store holds only the record of a deletion, the oldest first.
@@ -166,6 +168,7 @@ impl StoredGroups {
         Self {
             descriptors: Mutex::new(descriptors.into_iter().collect()),
             by_name,
+            failed: Mutex::default(),
             deleted: Mutex::default(),
         }
     }
@@ -215,6 +218,7 @@ impl Groups {
     ) -> Option<GroupDescriptor> {
         let encoded = descriptor.encode();
         store.set_descriptor(encoded.clone());
+        self.0.stored.failed.lock().ignore_poison().remove(&group);
         let mut descriptors = self.0.stored.descriptors.lock().ignore_poison();
         let previous = descriptors.insert(group, encoded)?;
         let previous: GroupDescriptor = wire::decode(&previous).ok()?;
@@ -252,21 +256,29 @@ impl Groups {
 
     /// Returns the stored groups whose passive member has yet to start.
     pub(super) fn groups_to_resume(&self) -> Vec<GroupId> {
-        let is_dormant = |encoded: &Bytes| {
-            wire::decode::<GroupDescriptor>(encoded).is_ok_and(|it| it.dormancy().is_some())
-        };
         let idle = self.idle_groups().into_iter();
-        idle.filter_map(|(group, it)| (!is_dormant(&it)).then_some(group))
+        idle.filter_map(|(group, it)| self.dormancy(group, &it).is_none().then_some(group))
             .collect()
+    }
+
+    /// Returns why a stored group has no passive member, or `None` if it should have one.
+    fn dormancy(&self, group: GroupId, encoded: &Bytes) -> Option<&'static str> {
+        let failed = self.0.stored.failed.lock().ignore_poison();
+        let failure = failed.get(&group);
+        let failure = failure.map(|_| "its passive member has failed to start (see the log)");
+        failure.or_else(|| wire::decode::<GroupDescriptor>(encoded).ok()?.dormancy())
     }
 
     /// Returns the stored groups that have no member because they cannot run passively, each with
     /// its name and the reason.
     pub(crate) fn dormant_groups(&self) -> BTreeMap<GroupId, (Name, &'static str)> {
         let describe = |(group, encoded): (GroupId, Bytes)| {
-            let descriptor = wire::decode::<GroupDescriptor>(&encoded).ok()?;
-            let reason = descriptor.dormancy().filter(|_| !descriptor.is_deleted)?;
-            Some((group, (descriptor.name.into(), reason)))
+            let reason = self.dormancy(group, &encoded)?;
+            match wire::decode::<GroupDescriptor>(&encoded) {
+                Ok(descriptor) if descriptor.is_deleted => None,
+                Ok(descriptor) => Some((group, (descriptor.name.into(), reason))),
+                Err(_) => Some((group, (group.short().into(), reason))),
+            }
         };
         self.idle_groups()
             .into_iter()
@@ -278,8 +290,7 @@ impl Groups {
     #[cfg(feature = "testing")]
     pub(crate) fn is_dormant(&self, group: &GroupId) -> bool {
         let encoded = self.idle_groups().remove(group);
-        let descriptor = encoded.and_then(|it| wire::decode::<GroupDescriptor>(&it).ok());
-        descriptor.is_some_and(|it| it.dormancy().is_some())
+        encoded.is_some_and(|it| self.dormancy(*group, &it).is_some())
     }
 
     /// Starts a passive member for each stored group that has no member. Apart from the start of
@@ -300,28 +311,51 @@ impl Groups {
                 }
             }
             reported = dormant;
-            for group in self.groups_to_resume() {
-                // The descriptor may have changed while the previous member was starting.
-                let descriptors = &self.0.stored.descriptors;
-                let encoded = descriptors.lock().ignore_poison().get(&group).cloned();
-                let joined = match encoded.map(|it| wire::decode::<GroupDescriptor>(&it)) {
-                    Some(Ok(it)) if it.dormancy().is_none() => it.join(&self).await,
-                    Some(Err(error)) => Err(Error::new(ErrorKind::Incompatible, error)),
-                    _ => continue,
-                };
-                match joined {
-                    Ok(()) => {}
-                    Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                    Err(error) if error.kind() == ErrorKind::Stopped => return,
-                    Err(error) => {
-                        tracing::error!(group = %group.short(), %error, "failed to start a stored group");
-                        descriptors.lock().ignore_poison().remove(&group);
-                        self.0.members_changed.send_replace(());
-                    }
-                }
+            // Liveness: the group still counts this node as a voter, and a disk can recover.
+            let mut failed = self.0.stored.failed.lock().ignore_poison().clone();
+            failed.retain(|_, kind| *kind == ErrorKind::Io);
+            for group in self
+                .groups_to_resume()
+                .into_iter()
+                .chain(failed.into_keys())
+            {
+                self.resume(group).await;
             }
-            // This task owns the sender too, so the call cannot fail.
+            if self.shutdown().is_cancelled() {
+                return;
+            }
+            // A failed start also ends a member. This task owns the sender too, so the call cannot
+            // fail.
             let _ = ended.changed().await;
+        }
+    }
+
+    /// Starts the passive member of a stored group, and records the result.
+    async fn resume(&self, group: GroupId) {
+        let stored = &self.0.stored;
+        // The descriptor may have changed while the previous member was starting.
+        let encoded = stored
+            .descriptors
+            .lock()
+            .ignore_poison()
+            .get(&group)
+            .cloned();
+        let joined = match encoded.map(|it| wire::decode::<GroupDescriptor>(&it)) {
+            Some(Ok(it)) if it.dormancy().is_none() => it.join(self).await,
+            Some(Err(error)) => Err(Error::new(ErrorKind::Incompatible, error)),
+            _ => Ok(()),
+        };
+        let is_failure =
+            |it: &Error| !matches!(it.kind(), ErrorKind::AlreadyExists | ErrorKind::Stopped);
+        let mut failed = stored.failed.lock().ignore_poison();
+        let Some(error) = joined.err().filter(is_failure) else {
+            failed.remove(&group);
+            return;
+        };
+        if failed.insert(group, error.kind()).is_none() {
+            drop(failed);
+            tracing::error!(group = %group.short(), %error, "failed to start a stored group");
+            self.0.members_changed.send_replace(());
         }
     }
 

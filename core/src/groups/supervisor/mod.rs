@@ -6,7 +6,8 @@
 //!
 //! 1. A node runs at most one member of a group.
 //! 2. An open or a host restarts only a durable member that has no state machine to share. This is
-//!    a passive member, or an application's state machine without a handle.
+//!    a passive member, an application's state machine without a handle, or a member whose open has
+//!    failed before it had any data.
 //! 3. Every request is answered once the member has started or ended.
 //! 4. A handle shares a member only if their [settings](MemberSettings) are equal.
 //! 5. A request that is known to be incompatible with the stored data does not stop the member.
@@ -238,7 +239,10 @@ impl Member {
     /// affecting any data or any user.
     fn is_replaceable(&self) -> bool {
         let is_durable = self.settings.config.storage == Storage::Durable;
-        (is_durable && self.settings.contents.is_none() && self.usage().is_standby)
+        // A failed open must not bind the settings, which may be the cause of the failure.
+        let has_nothing_to_share =
+            self.settings.contents.is_none() || self.copy == CopyState::Empty;
+        (is_durable && has_nothing_to_share && self.usage().is_standby)
             || mutant!(self.settings.config, UsedMemberRestarted)
     }
 

@@ -184,8 +184,10 @@ impl Node {
                     let process = self.process.expect("a member exists");
                     let is_used =
                         self.has_handle() || self.is_hosted(&process) || process.is_retained();
+                    let is_active =
+                        self.is_collection(&process) && process.copy != CopyState::Empty;
                     let is_lost = output == Output::Restart
-                        && (config.storage == Storage::InMemory || self.is_collection(&process));
+                        && (config.storage == Storage::InMemory || is_active);
                     assert!(
                         self.is_shut_down || !(is_used || is_lost),
                         "a member was stopped"
@@ -253,7 +255,9 @@ impl Node {
                             || !types
                                 .iter()
                                 .any(|it| matches!(it, Op::Stranger | Op::Machine));
-                        !are_equal && (self.has_handle() || self.is_collection(&it))
+                        let is_bound = self.is_collection(&it)
+                            && (self.is_hosted(&it) || it.copy != CopyState::Empty);
+                        !are_equal && (self.has_handle() || is_bound)
                     }),
                 };
                 assert!(is_justified, "{operation:?} is refused: {refusal}");

@@ -1,5 +1,7 @@
 //! An operator can remove a group in any state, after which its name opens empty.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use smalti_core::ErrorKind;
 use smalti_core::admin::{Backup, Operation};
@@ -8,7 +10,7 @@ use smalti_core::internal::OperationRefused;
 use smalti_sim::disk::{DiskFaults, FileDamage};
 
 use super::deletion::{FIVE, MEMBERS, join, open_tenant, operate};
-use super::{Shop, durable, run};
+use super::{Shop, ShopSetup, durable, run};
 
 /// Checks that the name opens empty in memory, and leaves that group again.
 async fn assert_opens_in_memory(shop: &Shop) {
@@ -206,5 +208,41 @@ fn no_member_is_left() {
         map.insert(1, 1).await.unwrap();
         shop.pods.kill(["shop-4"]);
         create(shop).await;
+    });
+}
+
+#[test]
+fn a_passive_member_that_fails_to_start_is_reported_and_retried() {
+    let setup = ShopSetup {
+        snapshot_interval: Some(10),
+        ..FIVE
+    };
+    run(setup, async |shop| {
+        let map = open_tenant(shop).await.swap_remove(0);
+        // The node reads a snapshot only when it starts the member.
+        for key in 0..50 {
+            map.insert(key, key).await.unwrap();
+        }
+        shop.sleep(10).await;
+        shop.pods.kill(["shop-3"]);
+        shop.processes.borrow_mut().remove("shop-3");
+        shop.pods.start(["shop-3"]);
+        while !shop.processes.borrow().contains_key("shop-3") {
+            shop.control.sleep(Duration::from_millis(10)).await;
+        }
+        let disk = shop.control.disk("shop-3");
+        disk.set_faults(DiskFaults::default().with_read_error_ppm(1_000_000));
+        shop.sleep(60).await;
+        let groups = shop.node("shop-3").groups().clone();
+        let left = shop.on("shop-3", async move { groups.leave(map.group_id()).await });
+        assert_eq!(
+            left.await.unwrap_err().kind(),
+            ErrorKind::FailedPrecondition
+        );
+
+        disk.set_faults(DiskFaults::default());
+        shop.sleep(20).await;
+        let status = shop.group("shop-3", "tenant").unwrap().status;
+        assert!(status.flags.is_passive && status.generation.is_some());
     });
 }

@@ -101,8 +101,6 @@ fn a_new_node_that_disagrees_neither_joins_nor_is_bound_to_its_attempt() {
         map.insert(1, 1).await.unwrap();
         assert_incompatible(shop, "shop-1", durable()).await;
         assert_eq!(map.status().replicas, 1);
-        shop.pods.rolling_update().await.unwrap();
-        let _creator = shop.open("shop-0", ACME, guarded()).await;
         assert_eq!(shop.open("shop-1", ACME, guarded()).await.get(&1), Some(1));
     });
 }
