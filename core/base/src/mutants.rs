@@ -303,6 +303,7 @@ mutants! {
     LostConsumerIgnored: "`close` fails if a consumer has not acknowledged the end of the stream",
     UnsyncedCatalogTrusted: "a new producer waits until its node has synced its catalog",
     InterruptedInvitationFails: "a new producer invites a node again after the close of an idle connection",
+    EarlierRunNotDrained: "a consumer's backlog does not delay the next producer of the same node",
     BatchAppliedInPart: "all operations of a batch are applied",
     StateNotPublished: "local reads include a write once it has returned",
     WatchEndsBeforeTarget: "a watch that is read up to a version yields the changes of that version",

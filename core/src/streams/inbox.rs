@@ -3,7 +3,7 @@
 //! While the queue is full, reader tasks wait in FIFO order, and the connection's flow control
 //! applies backpressure to the producers. Messages are decoded when the application receives them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -15,7 +15,7 @@ use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
 
-use super::capacity::Capacity;
+use super::capacity::{BYTES_MAX, Capacity};
 use super::subscription::Subscription;
 
 /// The memory overhead in bytes of a segment, including an empty one.
@@ -57,6 +57,8 @@ struct ConsumerInboxState {
     application: Option<Waker>,
     /// The range of messages that each active subscription has enqueued.
     spans: BTreeMap<AttemptId, Span>,
+    /// The subscriptions that wait only at [`BYTES_MAX`].
+    draining: BTreeSet<AttemptId>,
     /// The readers that are waiting for capacity, in FIFO order. Without this order, a busy
     /// producer could starve the other producers, which would then disconnect the consumer as too
     /// slow.
@@ -154,12 +156,23 @@ impl ConsumerInbox {
         self.lock().spans.insert(attempt, span);
     }
 
+    /// Lets a subscription exceed the capacity, up to [`BYTES_MAX`].
+    pub(super) fn drain(&self, attempt: AttemptId) {
+        let mut state = self.lock();
+        state.draining.insert(attempt);
+        let reader = state.readers.iter().find(|(of, _)| *of == attempt);
+        let waker = reader.map(|(_, waker)| waker.clone());
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
     /// Unregisters a subscription. Returns the range that it has enqueued, or `None` if it never
     /// started.
     pub(super) fn end(&self, attempt: AttemptId) -> Option<Span> {
         let mut state = self.lock();
         let left = state.leave(attempt);
         let span = state.spans.remove(&attempt);
+        state.draining.remove(&attempt);
         // The removed reader may have been first in line.
         let next = state.next_reader(self.capacity);
         drop(state);
@@ -181,7 +194,9 @@ impl ConsumerInbox {
             *delivery = None;
             return Poll::Ready(());
         }
-        if !state.is_turn_of(attempt) || !state.has_room(self.capacity) {
+        let may_push = (state.is_turn_of(attempt) && state.has_room(self.capacity))
+            || (state.draining.contains(&attempt) && state.bytes < BYTES_MAX);
+        if !may_push {
             state.wait(attempt, cx);
             return Poll::Pending;
         }
@@ -305,6 +320,18 @@ mod tests {
             (Some(6), Some(12), None)
         );
         assert_eq!(inbox.end(ATTEMPT).map(|span| span.next), Some(18));
+    }
+
+    #[test]
+    fn a_drained_subscription_waits_only_at_the_maximum_size() {
+        let inbox = ConsumerInbox::new(1);
+        inbox.begin(ATTEMPT, accepted(0));
+        assert!(push(&inbox, delivery(0, 1)));
+        assert!(!push(&inbox, delivery(1, 1)));
+        inbox.drain(ATTEMPT);
+        assert!(push(&inbox, delivery(1, 1)));
+        inbox.lock().bytes += BYTES_MAX;
+        assert!(!push(&inbox, delivery(2, 1)));
     }
 
     #[test]

@@ -149,6 +149,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::KnownConsumersNotAwaited
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails
+        | Mutant::EarlierRunNotDrained
         | Mutant::SoleSlowConsumerDropped
         | Mutant::IdleTopicHeldBack
         | Mutant::StoppedSoleConsumerDropped

@@ -276,11 +276,13 @@ impl SlowConsumerRule {
     }
 
     /// Safety: if no ordinary consumer reads, the producer would go offline and wait anyway, so an
-    /// eviction would only lose messages.
+    /// eviction would only lose messages. A consumer with a backlog may have stopped as well, and
+    /// its report can still be in transit.
     fn may_evict_stopped(&self, backlogs: &impl Backlogs) -> bool {
+        let wants_more = |it: Backlog| it.oldest.is_none() && !self.stopped.contains(&it.id);
         self.config.disconnect_lagging
             && (!self.config.needs_consumer
-                || ordinary(backlogs).any(|it| !self.stopped.contains(&it.id))
+                || ordinary(backlogs).any(wants_more)
                 || mutant!(StoppedSoleConsumerDropped))
     }
 

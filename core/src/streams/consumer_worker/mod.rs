@@ -240,6 +240,7 @@ impl MachineHost for ConsumerWorker {
                     subscription.leave.cancel();
                 }
             }
+            Output::Drain(attempt) => self.inbox.drain(attempt),
             Output::Review => self.follow_ups.push_back(self.candidates.review()),
             Output::Answer(peer) => {
                 if let Some(answer) = self.answers.remove(&peer) {

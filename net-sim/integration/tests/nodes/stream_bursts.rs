@@ -153,3 +153,40 @@ fn a_burst_beyond_the_limit_arrives_if_the_producer_waits_or_has_a_history() {
     }
     .run();
 }
+
+/// Pauses all `consumers` for 40 s during a burst of 30 MB. Their paths have different latencies.
+fn pause_during_a_burst(consumers: &'static [&'static str]) {
+    let messages = 3_000;
+    let mut simulation = Simulation::new(1).with_production_settings();
+    for name in consumers {
+        simulation = simulation.host(*name, move |node| async move {
+            let count = read(&mut consumer(&node, "busy"), 40 * SECOND).await;
+            assert_eq!(count, messages);
+            Ok(())
+        });
+    }
+    let simulation = simulation.host("job", move |node| async move {
+        sleep(5 * SECOND).await;
+        let mut producer = node.streams().produce();
+        let chunk = |_| Chunk {
+            topic: "busy".to_owned(),
+            data: vec![1; 10_000].into(),
+        };
+        producer.send_many((0..messages).map(chunk)).await?;
+        Ok(producer.close().await?)
+    });
+    let simulation = simulation.script(move |control| async move {
+        for (millis, name) in (2..).zip(consumers) {
+            let latency = Duration::from_millis(millis);
+            control.path("job", *name, LinkFaults::constant(latency));
+        }
+    });
+    let simulation = simulation.duration(600 * SECOND);
+    simulation.run().expect("all messages arrive");
+}
+
+#[test]
+fn nothing_is_lost_if_all_consumers_pause() {
+    pause_during_a_burst(&["sole"]);
+    pause_during_a_burst(&["near", "far"]);
+}

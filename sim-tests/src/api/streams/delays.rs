@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::losses::ObservedPair;
-use super::records::ConsumerRecord;
 use super::steps::{LagPolicy, SendMethod};
 use crate::api::reach::DISCOVERY;
 
@@ -35,15 +34,7 @@ impl ObservedPair<'_> {
             return Ok(());
         };
         let started = journal.process(self.producer.process).started;
-        // A consumer first reads the rest of the node's previous producer.
-        let may_have_backlog = self.previous_producers().next().is_some()
-            && !journal
-                .streams
-                .consumers
-                .iter()
-                .all(ConsumerRecord::is_prompt);
         let is_applicable = self.arrivals.contains_key(&0)
-            && !may_have_backlog
             && self.consumer.period.from.max(started).plus(DISCOVERY) <= self.producer.period.from
             && journal.is_light(first.period.until)
             && !journal.hides_peers(self.producer.process, first.period)

@@ -16,8 +16,6 @@ use crate::api::reach::{CLOCK_STEP, DISCOVERY};
 const QUEUE_LIMIT: usize = 64 << 20;
 /// The time without a read after which a consumer counts as stopped.
 const STOPPED_AFTER: Duration = Duration::from_secs(10);
-/// The time for which a new producer waits for the consumers of a node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time by which a stall can begin before its record, while a slow consumer pauses.
 const TIMER_SLACK: Duration = Duration::from_millis(100);
 /// A number of bytes that a healthy link carries within a few round trips.
@@ -100,7 +98,6 @@ impl Journal {
         if named.clone().any(|pair| {
             let stopped = self.process(pair.consumer.process).stopped;
             pair.has_stopped(lifetime)
-                || pair.reads_previous_producer(lifetime)
                 || pair.may_be_disconnected(&(0..producer.sent.len()))
                 || stopped.until(stopped.plus(FAILOVER)).overlaps(lifetime)
         }) {
@@ -298,33 +295,8 @@ impl ObservedPair<'_> {
         // The consumer may also have subscribed and then have lost the messages.
         let text = "a consumer misses the first messages although it is 5 s older";
         let loss = self.check_cause(gap).ok();
-        let loss = loss.or(self.reads_previous_producer(waiting).then_some(None));
         loss.filter(|_| !self.producer.has_closed_successfully() || !self.consumer.is_ordinary())
             .ok_or_else(|| self.violation(text, gap))
-    }
-
-    /// Returns whether the consumer had a backlog from the node's previous producer for as long as
-    /// this producer has waited for an answer.
-    fn reads_previous_producer(&self, waiting: Period) -> bool {
-        let expired = waiting.from.plus(ANSWER_TIMEOUT - TIMER_SLACK);
-        let is_read_late = |index| {
-            let arrivals = self.consumer.received.get(&index);
-            let last = arrivals.and_then(|arrivals| arrivals.last());
-            let mut stalls = self.consumer.stalls.iter();
-            last.is_some_and(|it| it.at > expired)
-                || stalls.any(|it| it.overlaps(expired.until(expired)))
-        };
-        expired < waiting.until && self.previous_producers().any(is_read_late)
-    }
-
-    /// Returns the indices of the earlier producers of the producer's node.
-    pub(super) fn previous_producers(&self) -> impl Iterator<Item = usize> {
-        let peer = |it: &ProducerRecord| self.journal.process(it.process).peer;
-        let producers = self.journal.streams.producers.iter().enumerate();
-        let earlier = producers.filter(move |(_, it)| {
-            peer(it) == peer(self.producer) && it.period.from < self.producer.period.from
-        });
-        earlier.map(|(index, _)| index)
     }
 
     /// Checks that `close` and the consumer's events do not hide a gap.

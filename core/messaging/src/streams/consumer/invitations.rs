@@ -1,9 +1,10 @@
 //! Answers the [invitations](super::super::interest) of new producers.
 
 use smalti_base::id::PeerId;
+use smalti_base::mutant;
 
 use super::super::{ProducerInstance, is_closing};
-use super::{ConsumerMachine, Output, ProducerLink};
+use super::{AttemptId, ConsumerMachine, Output, ProducerLink};
 
 /// An invitation that the consumer has neither followed nor declined yet.
 #[derive(Debug)]
@@ -11,6 +12,8 @@ pub(super) struct PendingInvitation {
     pub(super) instance: ProducerInstance,
     /// Whether an attempt to subscribe has started since the invitation.
     pub(super) is_attempted: bool,
+    /// The subscription to an earlier run that is being drained for this invitation.
+    pub(super) drained: Option<AttemptId>,
 }
 
 impl ConsumerMachine {
@@ -27,13 +30,25 @@ impl ConsumerMachine {
         }
     }
 
-    /// Answers the invitations whose outcome is known.
+    /// Answers the invitations whose outcome is known, and drains the subscriptions that delay the
+    /// others.
     pub(super) fn answer_invitations(&mut self) {
         let invitations = self.invitations.iter();
         let decided = invitations.filter(|(peer, invitation)| self.is_decided(peer, invitation));
         for peer in Vec::from_iter(decided.map(|(peer, _)| *peer)) {
             self.invitations.remove(&peer);
             self.outputs.push_back(Output::Answer(peer));
+        }
+        // Liveness: the end of the earlier run follows its last messages, so the new producer would
+        // otherwise wait for the application, and finally skip this consumer.
+        for (peer, invitation) in &mut self.invitations {
+            let link = self.producers.get(peer).and_then(|it| it.link.as_ref());
+            if let Some(&ProducerLink::Subscribed { attempt, .. }) = link
+                && invitation.drained.replace(attempt) != Some(attempt)
+                && !mutant!(EarlierRunNotDrained)
+            {
+                self.outputs.push_back(Output::Drain(attempt));
+            }
         }
     }
 

@@ -207,6 +207,9 @@ pub enum Output {
     Unsubscribe(AttemptId),
     /// Ask the producer to send its queued messages and then end the subscription.
     Leave(AttemptId),
+    /// Receive the remaining messages of a subscription even if the application's buffer is full,
+    /// because the next run of its producer is waiting.
+    Drain(AttemptId),
     /// Report the current cost of each producer with [`Input::Reviewed`].
     Review,
     /// The consumer has subscribed to the producer that has invited it, or has declined.
@@ -991,6 +994,7 @@ impl smalti_base::Machine for ConsumerMachine {
                 let invitation = PendingInvitation {
                     instance,
                     is_attempted: false,
+                    drained: None,
                 };
                 self.invitations.insert(peer, invitation);
             }

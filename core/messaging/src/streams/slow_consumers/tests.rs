@@ -75,6 +75,12 @@ impl QueueModel {
         consumers.filter(|it| !it.is_best_effort && !it.is_evicted)
     }
 
+    /// Returns whether an ordinary consumer has received everything, and waits for more.
+    fn has_reader(&self) -> bool {
+        self.ordinary()
+            .any(|it| !it.is_stopped && it.queued.is_empty())
+    }
+
     fn has_queued_tap(&self) -> bool {
         let mut consumers = self.consumers.iter();
         consumers.any(|it| it.is_best_effort && !it.queued.is_empty())
@@ -86,8 +92,7 @@ impl QueueModel {
         if victim.is_best_effort {
             return;
         }
-        let has_reader = self.ordinary().any(|it| !it.is_stopped);
-        let frees_producer = victim.is_stopped && (has_reader || !config.needs_consumer);
+        let frees_producer = victim.is_stopped && (self.has_reader() || !config.needs_consumer);
         let is_held_back =
             |it: &Consumer| it.queued.is_empty() && it.last_sent > Some(victim.queued[0]);
         let frees_consumer = self.len_bytes() >= LIMIT
@@ -108,11 +113,8 @@ impl QueueModel {
                     && (it.last_sent > Some(blocker.queued[0]) || self.len_bytes() < LIMIT)
             };
             assert!(!self.ordinary().any(is_starved), "starvation: {self:?}");
-            let has_reader = self
-                .ordinary()
-                .any(|it| !it.is_stopped && it.queued.is_empty());
             let has_stopped = self.ordinary().any(|it| it.is_stopped);
-            assert!(!(has_reader && has_stopped), "starvation: {self:?}");
+            assert!(!(self.has_reader() && has_stopped), "starvation: {self:?}");
         }
     }
 

@@ -156,7 +156,7 @@ proptest! {
                     Output::Event(Event::Unsubscribed { peer, .. }) => {
                         prop_assert!(reported.remove(&peer));
                     }
-                    Output::Leave(attempt) => {
+                    Output::Leave(attempt) | Output::Drain(attempt) => {
                         prop_assert!(reported.contains(&open[&attempt]));
                     }
                     Output::Answer(peer) => {
