@@ -11,7 +11,7 @@ use super::proposals::Proposal;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
-use crate::node::{HelloOutcome, LocalNode, ReadOrigin, is_left_behind, storable_count};
+use crate::node::{HelloOutcome, LocalNode, ReadOrigin, storable_count};
 use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
@@ -555,10 +555,11 @@ impl GroupMember {
         self.report_missing_events(node);
         let commit = append.commit;
         let first_retained = append.first_retained;
-        if is_left_behind(&node.ctx, &self.raft) {
+        let is_refused = self.refuse(node, &append.entries);
+        if self.is_left_behind(&node.ctx) {
             // Entries without space count as compacted. The leader then stops sending them, and
             // this member waits for a snapshot that fits.
-            if node.quota.refuses(&node.ctx, &self.raft, &append.entries) {
+            if is_refused {
                 let last = std::mem::take(&mut append.entries).pop();
                 append.previous = last.map_or(append.previous, |entry| entry.position());
             }
@@ -623,7 +624,7 @@ impl GroupMember {
             leader: leader.peer,
             first_retained,
         };
-        let is_left_behind = is_left_behind(&node.ctx, &self.raft);
+        let is_left_behind = self.is_left_behind(&node.ctx);
         self.downloads
             .fill(now, &node.ctx.config, &gap, &sources, log, is_left_behind);
     }

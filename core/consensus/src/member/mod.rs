@@ -62,13 +62,13 @@ use crate::context::Context;
 use crate::generations::{
     EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, voter_names,
 };
-use crate::node::{Leadership, LeafConditions, LocalNode, is_left_behind};
+use crate::node::{Leadership, LeafConditions, LocalNode, RefusedEntry, is_spared};
 use crate::raft::Raft;
 use crate::replica::{AppliedLog, Applier, Replica};
 use crate::snapshots::{CatchUp, SnapshotServer};
 use crate::{
-    Claim, Deletions, Generation, Hello, Index, Member, Payload, Redundancy, Registration,
-    Snapshot, Status, StopReason, TurnRequest,
+    Claim, Deletions, DiskLevel, Entry, Generation, Hello, Index, Member, Payload, Redundancy,
+    Registration, Snapshot, Status, StopReason, TurnRequest,
 };
 
 /// The reason why a member does not continue in its generation.
@@ -115,6 +115,8 @@ pub(crate) struct GroupMember {
     applier: Applier,
     snapshots: SnapshotServer,
     downloads: Downloads,
+    /// The last entry for which the disk had no space.
+    refused: Option<RefusedEntry>,
     proposals: Proposals,
     clock: LogClock,
     rules: RulesProposal,
@@ -150,6 +152,7 @@ impl GroupMember {
             snapshots: SnapshotServer::new(now, &node.ctx, &replica, snapshot),
             applier: Applier::new(replica, snapshot),
             downloads: Downloads::default(),
+            refused: None,
             proposals: Proposals::default(),
             clock: LogClock::new(node.options.counts_downtime),
             rules: RulesProposal::default(),
@@ -245,7 +248,38 @@ impl GroupMember {
 
     /// Returns whether the member must leave and rejoin, to replace a copy that fills its disk.
     pub(crate) fn must_rejoin(&self, ctx: &Context) -> bool {
+        // Only a newer snapshot can replace the copy. If the member is caught up, the entry that
+        // removes it lets the other members take one, even if the group is idle.
         self.downloads.oversized_len(ctx).is_some()
+            || (self.oversized_state_len(ctx).is_some() && !self.is_catching_up())
+    }
+
+    /// Returns the size in bytes of the member's own snapshot, if that fits only instead of its
+    /// copy, and the group accepts data without the member.
+    ///
+    /// Liveness: such a member can never compact its log. It therefore appends no further entry,
+    /// and replaces its copy like any member that was left behind.
+    fn oversized_state_len(&self, ctx: &Context) -> Option<u64> {
+        self.snapshots.oversized_len(ctx).filter(|len| {
+            let room = self.snapshots.download_room(ctx, &self.raft, &self.applier);
+            room.fits_after_erasure(*len)
+                && ctx.limits.disk.level != DiskLevel::Normal
+                && !self.raft.depends_on_full_disk(ctx, DiskLevel::Low)
+        })
+    }
+
+    /// Returns whether the member lacks the space to catch up with entries, and needs a snapshot.
+    fn is_left_behind(&self, ctx: &Context) -> bool {
+        is_spared(ctx, &self.raft)
+            || self.refused.is_some_and(|it| it.blocks(ctx, &self.raft))
+            || self.oversized_state_len(ctx).is_some()
+    }
+
+    /// Returns whether the member must not append `entries` for lack of space, and records why.
+    fn refuse(&mut self, node: &LocalNode, entries: &[Entry]) -> bool {
+        let refused = node.quota.first_refused(&node.ctx, &self.raft, entries);
+        self.refused = refused.or(self.refused);
+        refused.is_some() || self.oversized_state_len(&node.ctx).is_some()
     }
 
     /// Returns whether the stored log or the stored snapshot is known to be damaged.
@@ -305,6 +339,7 @@ impl GroupMember {
         let oversized = downloads.filter_map(CatchUp::oversized_len);
         status.oversized_download = oversized
             .chain(self.downloads.oversized_len(&node.ctx))
+            .chain(self.oversized_state_len(&node.ctx))
             .max();
         // The member's own snapshot comes first, because it may free the space for a download.
         status.saving = (self.snapshots.saving().map(TurnRequest::local))
@@ -316,7 +351,7 @@ impl GroupMember {
         status.flags.is_catching_up = self.is_catching_up();
         status.flags.is_repairing = self.is_repairing(&node.ctx);
         status.flags.is_left_behind =
-            is_left_behind(&node.ctx, &self.raft) || status.oversized_download.is_some();
+            self.is_left_behind(&node.ctx) || status.oversized_download.is_some();
         status.flags.needs_state_machine = self.needs_state_machine(node);
     }
 

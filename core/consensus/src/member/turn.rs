@@ -222,7 +222,7 @@ impl GroupMember {
             && let Some(fetched) = self.downloads.catch_up_mut().and_then(CatchUp::poll_output)
         {
             match fetched {
-                CatchUpOutput::Entries(it) if node.quota.refuses(&node.ctx, &self.raft, &it) => {
+                CatchUpOutput::Entries(it) if self.refuse(node, &it) => {
                     self.downloads.stop_catch_up();
                 }
                 CatchUpOutput::Entries(mut it) => {

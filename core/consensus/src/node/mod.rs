@@ -37,7 +37,7 @@ pub(crate) use self::handshakes::{Handshakes, HelloOutcome};
 pub(crate) use self::leaf::LeafConditions;
 use self::leaf::Topology;
 use self::quota::DiskQuota;
-pub(crate) use self::quota::{is_left_behind, pending_bytes_max, storable_count};
+pub(crate) use self::quota::{RefusedEntry, is_spared, pending_bytes_max, storable_count};
 pub(crate) use self::readiness::Leadership;
 use self::readiness::ReadinessCheck;
 use self::reads::PendingReads;

@@ -6,7 +6,7 @@
 
 use crate::context::Context;
 use crate::raft::Raft;
-use crate::{Commands, DiskLevel, Entry, Payload};
+use crate::{Commands, DiskLevel, Entry, Index, Payload};
 
 /// The number of times that a command may be stored: as an entry, and as an event.
 const COPIES: u64 = 2;
@@ -41,21 +41,68 @@ impl DiskQuota {
         }
     }
 
-    /// Returns whether this member must not append `entries` for lack of space.
-    pub(crate) fn refuses(&self, ctx: &Context, raft: &Raft, entries: &[Entry]) -> bool {
+    /// Returns the first of `entries` that adds data for which this member has no space.
+    pub(crate) fn first_refused(
+        &self,
+        ctx: &Context,
+        raft: &Raft,
+        entries: &[Entry],
+    ) -> Option<RefusedEntry> {
         let adds_data = |entry: &Entry| match &entry.payload {
             Payload::Commands(batch) => batch.commands.adds_data(self.adds_data),
             _ => false,
         };
-        is_left_behind(ctx, raft) && entries.iter().any(adds_data)
+        let is_spared = is_spared(ctx, raft);
+        let is_refused = |entry: &&Entry| {
+            (is_spared || !fits(ctx, entry.size() as u64))
+                && adds_data(entry)
+                && entry.index > raft.commit()
+                && !raft.log().has(entry.position())
+        };
+        entries.iter().find(is_refused).map(|entry| RefusedEntry {
+            index: entry.index,
+            len: entry.size() as u64,
+        })
     }
+}
+
+/// An entry that a member has not appended for lack of space.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RefusedEntry {
+    index: Index,
+    len: u64,
+}
+
+impl RefusedEntry {
+    /// Returns whether the member still needs the entry, and still has no space for it.
+    pub(crate) fn blocks(self, ctx: &Context, raft: &Raft) -> bool {
+        self.index > raft.commit() && !fits(ctx, self.len)
+    }
+}
+
+/// Returns whether an entry with `len` bytes of data leaves a quarter of the reserve free.
+///
+/// Liveness: this applies even if the group needs the member. A stalled store would not help the
+/// group either, and could never again install a snapshot or erase a copy.
+fn fits(ctx: &Context, len: u64) -> bool {
+    let disk = &ctx.limits.disk;
+    let room = disk.free.saturating_sub(disk.reserve / 4);
+    match disk.level {
+        DiskLevel::Exhausted => len <= share_of(ctx, room),
+        DiskLevel::Normal | DiskLevel::Low => len <= room,
+    }
+}
+
+/// Returns the part of `room` that one group may fill with entries before the next measurement.
+fn share_of(ctx: &Context, room: u64) -> u64 {
+    room / (2 * COPIES) / ctx.limits.disk.groups.max(1)
 }
 
 /// Returns the limit on the size of a leader's unstored entries. It shrinks with the free space, so
 /// that the entries in flight of all groups do not consume the reserve.
 pub(crate) fn pending_bytes_max(ctx: &Context) -> u64 {
     let disk = &ctx.limits.disk;
-    let share = disk.room_for_data().max(disk.reserve / 2) / (2 * COPIES) / disk.groups.max(1);
+    let share = share_of(ctx, disk.room_for_data().max(disk.reserve / 2));
     share.min(disk.reserve / 8).max(1)
 }
 
@@ -69,7 +116,7 @@ pub(crate) fn storable_count(ctx: &Context, raft: &Raft, entries: &[Entry]) -> u
         return entries.len();
     }
     let disk = &ctx.limits.disk;
-    let share = disk.room().max(disk.reserve / 2) / (2 * COPIES) / disk.groups.max(1);
+    let share = share_of(ctx, disk.room().max(disk.free.min(disk.reserve / 2)));
     let mut unstored = raft.log().len_after(ctx.disk.durable_last());
     let fits = |entry: &&Entry| {
         let has_room = unstored <= share;
@@ -81,7 +128,7 @@ pub(crate) fn storable_count(ctx: &Context, raft: &Raft, entries: &[Entry]) -> u
 
 /// Returns whether this member's disk is exhausted, and the group can commit without it. The member
 /// then stops to replicate data, which leaves space for the node's other groups.
-pub(crate) fn is_left_behind(ctx: &Context, raft: &Raft) -> bool {
+pub(crate) fn is_spared(ctx: &Context, raft: &Raft) -> bool {
     // Voters that are merely low on space still replicate, so they do not need this member.
     ctx.limits.disk.level == DiskLevel::Exhausted
         && !raft.depends_on_full_disk(ctx, DiskLevel::Exhausted)

@@ -111,6 +111,8 @@ pub(crate) struct Encoding {
     pub(crate) manifest: Manifest,
     pub(crate) destination: Destination,
     stage: EncodingStage,
+    /// Whether the chunks have not fitted in the store. The rest is encoded to find the size.
+    is_too_large: bool,
     /// The time and the total log size for which the encoding waits, so that other voters save
     /// their snapshots first. The encoding starts when either is reached. `None` once it may start.
     start: Option<(Instant, u64)>,
@@ -137,6 +139,17 @@ struct SnapshotSize {
     size_hint: usize,
 }
 
+/// A snapshot that has not fitted on the disk.
+#[derive(Clone, Copy)]
+struct TooLarge {
+    position: Position,
+    /// The encoded size in bytes.
+    len: u64,
+    /// Whether the previous attempt has failed too. The node's other groups have compacted their
+    /// logs in the meantime.
+    is_repeated: bool,
+}
+
 /// The encoder of a member's snapshots.
 pub(crate) struct SnapshotEncoder {
     /// See [`Config::inline_bytes_max`].
@@ -150,8 +163,8 @@ pub(crate) struct SnapshotEncoder {
     encoded: Option<(Position, Summary)>,
     /// The last point whose state could not be restored from its chunks.
     failed: Option<Position>,
-    /// The last point that did not fit on the disk, and the size of the chunks so far.
-    too_large: Option<(Position, u64)>,
+    /// The last attempt to save a snapshot, if it has failed for lack of space.
+    too_large: Option<TooLarge>,
 }
 
 impl SnapshotEncoder {
@@ -170,14 +183,25 @@ impl SnapshotEncoder {
     /// Abandons the current encoding, because a newer snapshot replaces it.
     pub(crate) fn abandon(&mut self) {
         self.encoding = None;
+        self.too_large = None;
     }
 
     /// Returns whether a snapshot of `point` may fit on the disk. Only an attempt shows its size,
-    /// so a failed one is repeated only with much more space, or with any more if it `is_forced`.
+    /// so a failed one is repeated only with much more space. If it `is_forced`, it is repeated
+    /// once, and then whenever the space suffices.
     pub(crate) fn fits(&self, point: &Frozen, ctx: &Context, is_forced: bool) -> bool {
         let factor = if is_forced { 1 } else { 2 };
-        self.too_large
-            .is_none_or(|(at, len)| at != point.position || factor * len <= len_max(ctx))
+        self.too_large.is_none_or(|it| {
+            it.position != point.position
+                || factor * it.len <= len_max(ctx)
+                || (is_forced && !it.is_repeated)
+        })
+    }
+
+    /// Returns the size in bytes of a snapshot that has failed to fit twice, and still does not.
+    pub(crate) fn oversized_len(&self, ctx: &Context) -> Option<u64> {
+        let TooLarge { len, .. } = self.too_large.filter(|it| it.is_repeated)?;
+        (len > len_max(ctx)).then_some(len)
     }
 
     /// Returns the index of the current encoding, if it is for the store.
@@ -294,6 +318,7 @@ impl SnapshotEncoder {
             manifest,
             destination,
             stage: EncodingStage::Idle(stream, WriteId(0)),
+            is_too_large: false,
             start: Some((now + delay, point.log_bytes.saturating_add(growth))),
             point,
         });
@@ -351,9 +376,18 @@ impl SnapshotEncoder {
             .iter()
             .fold(encoding.manifest.len, |len, it| len + it.1.len() as u64);
         if matches!(encoding.destination, Destination::Store(_)) && len > len_max(ctx) {
+            encoding.destination = Destination::Nowhere;
+            encoding.is_too_large = true;
+            discard_staged(ctx);
+        }
+        if encoding.is_too_large && part.rest.is_none() {
             self.encoding = None;
-            self.too_large = Some((position, len));
-            return discard_staged(ctx);
+            self.too_large = Some(TooLarge {
+                position,
+                len,
+                is_repeated: self.too_large.is_some(),
+            });
+            return;
         }
         encoding.manifest.len = len;
         for (digest, bytes) in chunks {
@@ -388,6 +422,9 @@ impl SnapshotEncoder {
     pub(crate) fn take_complete(&mut self) -> Option<Encoding> {
         self.complete()?;
         let encoding = self.encoding.take()?;
+        if matches!(encoding.destination, Destination::Store(_)) {
+            self.too_large = None;
+        }
         self.encoded = Some((encoding.point.position, encoding.point.summary()));
         self.record_size(&encoding.point, encoding.manifest.len);
         Some(encoding)

@@ -351,6 +351,11 @@ impl SnapshotServer {
         }
     }
 
+    /// Returns the size in bytes of the member's own snapshot, if it repeatedly has not fitted.
+    pub(crate) fn oversized_len(&self, ctx: &Context) -> Option<u64> {
+        self.encoder.oversized_len(ctx)
+    }
+
     pub(crate) fn step_finished(&mut self, ctx: &mut Context, part: EncodedPart) {
         self.encoder.step_finished(ctx, part);
     }

@@ -370,3 +370,54 @@ fn a_new_member_catches_up_although_the_log_exceeds_its_volume() {
         });
     }
 }
+
+#[test]
+fn a_full_voter_that_the_group_needs_retains_the_space_to_replace_its_copy() {
+    run(3, async |cluster| {
+        let [a, _b, c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        resize(cluster, &["c"], 4);
+        for key in 0..160 {
+            a.insert(key, "x".repeat(50_000)).await?;
+            sleep(SECOND / 10).await;
+        }
+        cluster.control().crash("b");
+        sleep(20 * SECOND).await;
+        assert_eq!(cluster.control().disk("c").failures(), 0);
+        assert!(c.status().flags.is_left_behind);
+
+        cluster.reboot(&["b"]).await;
+        let node = cluster.node("b");
+        let builder = Map::<u64, String>::builder(&node, "map");
+        let b = builder.with_config(durable()).online_writer().await?;
+        b.remove_many(24..160).await?;
+        sleep(60 * SECOND).await;
+        c.insert(24, String::new()).await?;
+        assert_eq!(c.len(), 25);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_caught_up_voter_rejoins_if_its_own_snapshot_fits_only_instead_of_its_copy() {
+    run(3, async |cluster| {
+        let [a, _b, c] = open_maps(cluster).await;
+        sleep(10 * SECOND).await;
+        resize(cluster, &["c"], 8);
+        for key in 0..140 {
+            a.insert(key, "x".repeat(50_000)).await?;
+            sleep(SECOND / 10).await;
+        }
+        sleep(20 * SECOND).await;
+        // The member retains its vote while the state would not fit instead of its copy.
+        assert_eq!((c.len(), a.status().voters.len()), (140, 3));
+        a.remove_many(40..140).await?;
+        sleep(60 * SECOND).await;
+        // The group has three voters again.
+        cluster.control().crash("a");
+        c.insert(40, String::new()).await?;
+        assert_eq!(c.len(), 41);
+        assert_eq!(cluster.control().disk("c").failures(), 0);
+        Ok(())
+    });
+}
