@@ -9,11 +9,15 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::catalog::Record;
-use super::records::{Records, TRANSIT_TIME_MAX};
+use super::records::Records;
 
 /// The uptime from which a peer is long-lived. All long-lived peers rank equally, so that the
 /// oldest node of a large network does not attract most links and syncs.
 pub const LONG_LIVED: Duration = Duration::from_secs(300);
+
+/// The difference in uptime that the transit of an entry can usually explain. The wall clocks order
+/// such nodes, so a larger value would let a wrong clock rank more short-lived nodes above a server.
+const UPTIME_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The relative probability with which a peer is chosen. The lowest weights are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +62,7 @@ pub(super) fn is_older(records: &Records, now: Instant, record: &Record) -> bool
     };
     let uptime = |it: &Record| it.entry.announced_uptime() + records.age(now, it);
     let rank = |it: &Record| (it.version.run, it.entry.id);
-    if uptime(record).abs_diff(uptime(own)) > TRANSIT_TIME_MAX {
+    if uptime(record).abs_diff(uptime(own)) > UPTIME_TOLERANCE {
         uptime(record) > uptime(own)
     } else {
         rank(record) < rank(own)
