@@ -39,7 +39,7 @@ pub(super) const UNSIGNED_MAX: usize = 1_024;
 const PURGED_MAX: usize = 8_192;
 /// The maximum error of an entry's age. Ages exclude the time in transit, which is bounded because
 /// links time out after this duration.
-pub(super) const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
+const TRANSIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The outcome of merging an entry into the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]

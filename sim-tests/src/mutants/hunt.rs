@@ -199,6 +199,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LostConsumerIgnored
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails
+        | Mutant::EarlierRunNotDrained
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot
