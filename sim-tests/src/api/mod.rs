@@ -149,7 +149,6 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::KnownConsumersNotAwaited
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails
-        | Mutant::EarlierRunNotDrained
         | Mutant::SoleSlowConsumerDropped
         | Mutant::IdleTopicHeldBack
         | Mutant::StoppedSoleConsumerDropped

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::PeerId;
+use smalti_base::id::{GroupId, PeerId};
 use smalti_core::Network;
 use smalti_core::admin::Operation;
 use smalti_core::collections::CollectionConfig;
@@ -250,6 +250,12 @@ impl Workload for DeploymentOperations {
 /// A command of the operator, with the node that must receive it.
 pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
 
+impl OperatorCommand {
+    fn created_group(&self) -> Option<GroupId> {
+        (self.2 == Operation::Create).then(|| self.1.group())
+    }
+}
+
 /// Acts as the operator, if the faults are among those that require one. The operator applies the
 /// remedy that the metrics of a node name, and removes the abandoned groups that are unavailable.
 pub(super) async fn run_operator(
@@ -289,8 +295,14 @@ pub(super) async fn run_operator(
                 (operation == Operation::Create && needs_creation)
                     || (may_be_needed && is_justified(run))
             };
-            let remedies = remedies(run, network, is_allowed);
-            run.remedies.borrow_mut().extend(remedies);
+            for remedy in remedies(run, network, is_allowed) {
+                let mut queued = run.remedies.borrow_mut();
+                // The operator would split a group by creating it on two nodes simultaneously.
+                let group = remedy.created_group();
+                if group.is_none() || queued.iter().all(|it| it.created_group() != group) {
+                    queued.push(remedy);
+                }
+            }
         }
     }
 }

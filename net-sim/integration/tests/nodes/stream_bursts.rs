@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::join;
 use serde::{Deserialize, Serialize};
+use smalti_base::Mutant;
 use smalti_core::streams::{Consumer, ProducerBuilder, Retention};
 use smalti_core::{Criteria, Network};
 use smalti_sim::faults::LinkFaults;
@@ -159,7 +160,7 @@ fn pause_during_a_burst(consumers: &'static [&'static str]) {
     let messages = 3_000;
     let mut simulation = Simulation::new(1).with_production_settings();
     for name in consumers {
-        simulation = simulation.host(*name, move |node| async move {
+        simulation = simulation.host(name, move |node| async move {
             let count = read(&mut consumer(&node, "busy"), 40 * SECOND).await;
             assert_eq!(count, messages);
             Ok(())
@@ -189,4 +190,41 @@ fn pause_during_a_burst(consumers: &'static [&'static str]) {
 fn nothing_is_lost_if_all_consumers_pause() {
     pause_during_a_burst(&["sole"]);
     pause_during_a_burst(&["near", "far"]);
+}
+
+/// Replaces a producer while its consumer has paused with a backlog, and returns the result.
+fn replace_the_producer_of_a_paused_consumer() -> Result<(), String> {
+    let simulation = Simulation::new(1).with_production_settings();
+    let simulation = simulation.host("paused", async |node| {
+        let mut consumer = node.streams().consume::<Bytes>();
+        sleep(40 * SECOND).await;
+        while consumer.recv().await.is_some_and(|it| it != "last") {}
+        sleep(SECOND).await;
+        Ok(())
+    });
+    let simulation = simulation.host("job", async |node| {
+        sleep(5 * SECOND).await;
+        let producer = node.streams().produce();
+        let backlog = (0..1_500).map(|_| Bytes::from(vec![1; 1_000]));
+        producer.send_many(backlog).await?;
+        drop(producer);
+        let mut next = node
+            .streams()
+            .producer()
+            .disconnect_lagging(false)
+            .build()?;
+        let sent = timeout(SECOND, next.send(Bytes::from("last"))).await;
+        sent.ok_or("the new producer waits for the application")??;
+        Ok(next.close().await?)
+    });
+    let result = simulation.duration(100 * SECOND).run();
+    result.map(drop).map_err(|error| error.to_string())
+}
+
+#[test]
+fn the_backlog_of_a_dropped_producer_does_not_delay_the_next_one() {
+    assert_eq!(replace_the_producer_of_a_paused_consumer(), Ok(()));
+    Mutant::enable_on_thread(Some(Mutant::EarlierRunNotDrained));
+    let error = replace_the_producer_of_a_paused_consumer().unwrap_err();
+    assert!(error.contains("waits for the application"), "{error}");
 }

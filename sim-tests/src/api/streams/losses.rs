@@ -103,6 +103,11 @@ impl Journal {
         }) {
             return Ok(None);
         }
+        // A subscription can need over 10 s behind the data of an earlier producer.
+        let is_unanswered = failure.message.contains("did not subscribe in time");
+        if is_unanswered && self.is_saturated(lifetime.from) {
+            return Ok(Some(UNDISCOVERED_CONSUMER));
+        }
         if named.any(|pair| pair.is_faulty(lifetime)) {
             return Ok(Some(STREAM_FAULT));
         }
@@ -284,9 +289,8 @@ impl ObservedPair<'_> {
         let queued = self.producer.sent[gap.start].period.until;
         let waiting = self.producer.period.from.until(queued);
         let journal = self.journal;
-        let is_saturated = journal.setup.bandwidth.is_some() && !journal.is_light(queued);
         let process = self.producer.process;
-        if is_saturated
+        if journal.is_saturated(queued)
             || journal.hides_peers(process, waiting)
             || journal.has_started_during_restart(process, queued)
         {
@@ -420,6 +424,11 @@ impl ObservedPair<'_> {
 }
 
 impl Journal {
+    /// Returns whether a slow link may be busy with the messages that were sent until `until`.
+    fn is_saturated(&self, until: Stamp) -> bool {
+        self.setup.bandwidth.is_some() && !self.is_light(until)
+    }
+
     /// Returns whether all producers together have sent little data until `until`.
     pub(super) fn is_light(&self, until: Stamp) -> bool {
         let messages = self.streams.producers.iter().flat_map(|it| &it.sent);
