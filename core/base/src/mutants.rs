@@ -283,6 +283,8 @@ mutants! {
     RenewedSessionExpired: "an expiry has no effect if the session has been renewed since",
     StaleUpdateApplied: "a delayed update of a lease session has no effect",
     RestoreLowersToken: "restoring a backup never lowers a fencing token",
+    RevokedKeyFreedEarly: "a revoked lease keeps its key until its holder has confirmed the loss",
+    RevokedLeaseRenewed: "a renewal does not extend a revoked lease",
     LeaseTimedFromReply: "a lease is timed from the start of its renewal",
     SuspendIgnored: "a lease also ends if the wall clock passes its deadline",
     ReleasedWhileHeld: "a closing node reports its leases as lost before it releases them",

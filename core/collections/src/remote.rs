@@ -10,11 +10,11 @@ use smalti_base::value::DecodeError;
 use smalti_base::wire::bounded_list::{self, BoundedVec};
 use smalti_consensus::Version;
 
-use crate::codec::{Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
+use crate::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use crate::contents::{self, ContentsKind};
 use crate::element::KeyType;
 use crate::keys::compare;
-use crate::leases::{ClaimId, LeaseTable, WAITING_CLAIMS_MAX};
+use crate::leases::{ClaimId, LeaseOperation, LeaseTable, REVOKE, WAITING_CLAIMS_MAX};
 use crate::sessions::SessionId;
 use crate::value::{ValueType, encoding};
 use crate::{
@@ -185,6 +185,20 @@ impl ElementTypes {
     pub fn has_leases(&self) -> bool {
         let any: &dyn Any = &*self.empty;
         any.is::<LeaseTable>()
+    }
+
+    /// Returns whether `command` may acquire or extend a lease, as opposed to revoking one.
+    #[must_use]
+    pub fn may_hold_leases(&self, command: &[u8]) -> bool {
+        let any: &dyn Any = &*self.empty;
+        let Some(table) = any.downcast_ref::<LeaseTable>() else {
+            return false;
+        };
+        Command::decode(command).is_none_or(|command| {
+            let mut from = Decoder::new(command.operations);
+            let first = LeaseOperation::decode(&mut from, table.types);
+            !matches!(first, Ok(LeaseOperation::Revoke(..))) || !from.rest.is_empty()
+        })
     }
 
     /// Checks that members with these types can decode all of a command.
@@ -359,6 +373,21 @@ impl Encode for EncodedWrite {
                 (11_u32, start, end).encode(to)
             }
         }
+    }
+}
+
+/// The [`LeaseOperation::Revoke`] of a client that does not know the key type.
+pub struct EncodedRevocation {
+    /// The encoded key.
+    pub key: Bytes,
+    /// The fencing token of the lease.
+    pub token: u64,
+}
+
+impl Encode for EncodedRevocation {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        to.count_removal(true);
+        (REVOKE, Encoded(&self.key), self.token).encode(to)
     }
 }
 

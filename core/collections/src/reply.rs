@@ -11,6 +11,7 @@ use smalti_base::value::DecodeError;
 use smalti_base::wire;
 use smalti_base::wire::bounded_list::BoundedVec;
 
+use crate::leases::UpdateOutcome;
 use crate::{COMMAND_ITEMS_MAX, Inserted, Value, element};
 
 /// The structure of a reply: its result type, with each element type `T` replaced by `Stored<T>`.
@@ -80,6 +81,7 @@ layouts! {
     [] usize => usize, |reply| take(reply);
     [] Vec<u64> => Vec<u64>,
         |reply| take(reply).map(|BoundedVec::<_, COMMAND_ITEMS_MAX>(all)| all);
+    [] UpdateOutcome => UpdateOutcome, |reply| take(reply);
     [] Bytes => Bytes, |reply| take(reply).map(Bytes::copy_from_slice);
     [] WasPresent => bool, |reply| Ok(take::<Option<&[u8]>>(reply)?.is_some());
     [] WasAbsent => bool, |reply| Ok(!WasPresent::take(reply)?);

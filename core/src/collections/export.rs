@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, UniqueId};
-use smalti_base::wire;
+use smalti_base::{mutant, wire};
 use smalti_collections::remote::{
     CollectionQuery, CollectionReply, ElementTypes, PART_BYTES, ROW_OVERHEAD, RowQuery,
     VERSION_CHANGES_MAX, first_elements, next_rows, size_of_row,
@@ -14,7 +14,7 @@ use smalti_collections::remote::{
 use smalti_collections::{Collection, Row, WatchId, WatchItem, WatcherId, WatcherKind};
 use smalti_consensus::clients::MESSAGE_LEN_MAX;
 use smalti_consensus::clients::WindowGrowth;
-use smalti_consensus::{Version, VersionLimit};
+use smalti_consensus::{Storage, Version, VersionLimit};
 
 use super::member::MemberShared;
 use super::{Cell, Map, Once, PriorityQueue, Set};
@@ -86,13 +86,24 @@ impl CollectionKind {
 /// The service of a collection's member. It does not keep the collection open.
 pub(super) struct CollectionService {
     types: Arc<ElementTypes>,
+    storage: Storage,
     shared: Weak<MemberShared>,
 }
 
 impl ClientService for CollectionService {
     /// Members store the bytes of a value as they are, so a gateway loses nothing.
     fn check(&self, command: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
-        self.types.check(command).map_err(CommandRefusal::Invalid)
+        self.types.check(command).map_err(CommandRefusal::Invalid)?;
+        // Safety: an in-memory group can restart empty while a client is still running, and would
+        // then grant that client's lease to a second holder.
+        if self.storage == Storage::InMemory
+            && self.types.may_hold_leases(command)
+            && !mutant!(ClientAcquiresInMemory)
+        {
+            let reason = "a client can acquire only durable leases";
+            return Err(CommandRefusal::Invalid(reason.to_owned()));
+        }
+        Ok(())
     }
 
     fn read_now(&self, query: &[u8]) -> Result<Option<ReadAnswer>, ServiceError> {
@@ -103,12 +114,8 @@ impl ClientService for CollectionService {
         }))
     }
 
-    fn grants_leases(&self) -> bool {
-        self.types.has_leases()
-    }
-
     fn window_growth(&self) -> WindowGrowth {
-        if self.grants_leases() {
+        if self.types.has_leases() {
             WindowGrowth::UntilCommand
         } else {
             WindowGrowth::Adaptive
@@ -137,9 +144,10 @@ impl ClientService for CollectionService {
 }
 
 impl CollectionService {
-    pub(super) fn new(types: ElementTypes, shared: &Arc<MemberShared>) -> Self {
+    pub(super) fn new(types: ElementTypes, storage: Storage, shared: &Arc<MemberShared>) -> Self {
         Self {
             types: Arc::new(types),
+            storage,
             shared: Arc::downgrade(shared),
         }
     }

@@ -175,7 +175,8 @@ impl CollectionType {
         if kind == Some(CollectionKind::Leases) {
             lease_expiry::start(&group, id, &shared);
         }
-        let service = CollectionService::new(ElementTypes::of((self.empty)()), &shared);
+        let types = ElementTypes::of((self.empty)());
+        let service = CollectionService::new(types, config.storage, &shared);
         let access = GroupAccess::member(&group, Arc::new(service));
         Ok((group, access, shared))
     }

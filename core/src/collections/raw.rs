@@ -4,11 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smalti_collections::leases::UpdateReply;
 use smalti_collections::remote::{
-    CollectionQuery, CollectionReply, EncodedRange, EncodedWrite, KEY_CANDIDATES_MAX, RowQuery,
+    CollectionQuery, CollectionReply, EncodedRange, EncodedRevocation, EncodedWrite,
+    KEY_CANDIDATES_MAX, RowQuery,
 };
 use smalti_collections::reply::{Layout, WasPresent};
-use smalti_collections::{Operations, Row};
+use smalti_collections::{Encode, Operations, Row};
 use smalti_consensus::Version;
 
 use super::Batch;
@@ -121,17 +123,36 @@ impl RawClient {
         self.write::<u64>(EncodedWrite::RemoveRange(keys)).await
     }
 
+    /// Revokes the lease that holds `key` with `token`, and returns whether there was one.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`insert`](Self::insert).
+    pub async fn revoke(&self, key: Bytes, token: u64) -> Result<bool, WriteError<()>> {
+        let revocation = EncodedRevocation { key, token };
+        let revoked = self.submit::<UpdateReply>(&[CollectionKind::Leases], revocation);
+        Ok(revoked.await?.output.is_some())
+    }
+
     async fn write<L: Layout>(
         &self,
         write: EncodedWrite,
     ) -> Result<Executed<L::Output>, WriteError<()>> {
         use CollectionKind::{Cell, Map, Set};
+        self.submit::<L>(&[Map, Set, Cell], write).await
+    }
+
+    /// Submits an operation of these `kinds` of collections.
+    async fn submit<L: Layout>(
+        &self,
+        kinds: &[CollectionKind],
+        operation: impl Encode,
+    ) -> Result<Executed<L::Output>, WriteError<()>> {
         let mut batch = Batch::<super::Cell<()>>::of(Operations::default());
         // The numbers of the operations have other meanings in the other kinds.
-        if !matches!(self.kind, Map | Set | Cell) {
+        if !kinds.contains(&self.kind) {
             return Err(CommandError::Refused(Batch::of(batch.operations)).into());
         }
-        let index = batch.push::<L>(&write);
+        let index = batch.push::<L>(&operation);
         let Executed { version, output } = self.access.commit(batch.operations).await?;
         let output = output.get(&index).map_err(CommandError::Undecodable)?;
         Ok(Executed { version, output })

@@ -115,6 +115,12 @@ impl LeaseTaskHandle {
         let _ = closed.await;
     }
 
+    /// Revokes the lease that holds `key` with `token`, and returns whether there was one.
+    pub(super) async fn revoke(&self, key: AnyKey, token: u64) -> Result<bool, Error> {
+        let operation = LeaseOperation::Revoke(key, token);
+        Ok(submit(&self.table, &operation).await?.output.is_some())
+    }
+
     /// Requests a key, and withdraws the request if the future is dropped.
     pub(super) async fn acquire(
         self: &Arc<Self>,

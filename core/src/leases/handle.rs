@@ -238,6 +238,33 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         self.request(key, value, IfHeld::Return).await
     }
 
+    /// Revokes the lease that holds `key` with the fencing token `token`, on any node.
+    ///
+    /// Returns `false` without effect if the key is free or has another holder. Otherwise, the
+    /// lease is [lost](Lease::lost) at its holder's next renewal, and is never extended again. The
+    /// key passes on once the holder has confirmed that, or 1.25 times its TTL after the
+    /// revocation. This method does not wait for that. The holder's other leases are not affected.
+    ///
+    /// # Errors
+    /// Fails if this node lacks the write key, or if the revocation is not committed in time. After
+    /// a timeout, the lease may have been revoked. Repeating the call is safe.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the lease may still be revoked.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::leases::Leases;
+    /// # async fn example(locks: Leases<String>, token: u64) -> Result<(), smalti::Error> {
+    /// // The task that holds the lock with this token has stopped making progress.
+    /// locks.revoke("report".to_owned(), token).await?;
+    /// let lease = locks.lock("report".to_owned()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn revoke(&self, key: K, token: u64) -> Result<bool, Error> {
+        self.task.revoke(AnyKey::new(key), token).await
+    }
+
     /// Returns a [`Watch`] of the holders after the version `since`, or from the beginning if
     /// `since` is `None`.
     ///
@@ -293,9 +320,9 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
         let value = AnyValue::new(value);
         let access = &self.task.table.access;
         let granted = match self.task.acquire(any_key, value, may_wait).await {
-            // The gateway of an in-memory set admits every client as a reader.
+            // The gateway of an in-memory set refuses the request as invalid.
             Err(error)
-                if error.kind() == ErrorKind::PermissionDenied
+                if error.kind() == ErrorKind::InvalidInput
                     && access.is_client_of_in_memory_group() =>
             {
                 return Err(failure(

@@ -93,7 +93,7 @@ impl<K, V> Lease<K, V> {
 
     /// Replaces the value that the lease publishes. The token does not change.
     ///
-    /// Returns `false` without effect if the lease has been lost.
+    /// Returns `false` without effect if the lease has been lost or revoked.
     ///
     /// # Errors
     /// Fails if the value cannot be stored, or if the write is not committed in time. After a
@@ -119,7 +119,10 @@ impl<K, V> Lease<K, V> {
         Ok(self.is_held() && self.claim.set_value(self.session, value).await?)
     }
 
-    /// Waits until the lease is lost, because it was not renewed in time or the node shuts down.
+    /// Waits until the lease is lost.
+    ///
+    /// A lease is lost if it is not renewed in time, if it is [revoked](super::Leases::revoke), or
+    /// if the node shuts down.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -77,6 +77,7 @@ impl Arguments {
             | Command::Watch(read) => (1, read.observer.common.logging),
             Command::Put { arguments, .. }
             | Command::Remove { arguments, .. }
+            | Command::Revoke { arguments, .. }
             | Command::Append { arguments, .. } => (1, arguments.observer.common.logging),
             Command::Tap(tap) => (1, tap.observer.common.logging),
             Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
@@ -187,6 +188,29 @@ pub(crate) enum Command {
 
         #[command(flatten)]
         range: RangeArguments,
+
+        #[command(flatten)]
+        arguments: WriteArguments,
+    },
+    /// Revoke the lease that holds a key
+    ///
+    /// `smalti inspect` shows the token of each lease. The holder loses the lease at its next
+    /// renewal. The key passes on once the holder has confirmed that, or after 1.25 times its TTL.
+    /// The command requires the same credentials as `smalti put`, and fails if the key is free or
+    /// has another holder.
+    ///
+    /// Example: smalti revoke leases:locks nightly 1767225600000001 -n market -b "$NODE"
+    #[command(allow_negative_numbers = true)]
+    Revoke {
+        /// The set of leases as leases:NAME, or its full id
+        #[arg(value_name = "LEASES")]
+        name: String,
+
+        /// The key, as JSON or as a plain string
+        key: String,
+
+        /// The fencing token of the lease
+        token: u64,
 
         #[command(flatten)]
         arguments: WriteArguments,

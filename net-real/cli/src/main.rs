@@ -20,7 +20,7 @@ use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
-use crate::data::write::{append, put, remove};
+use crate::data::write::{append, put, remove, revoke};
 
 fn main() -> ExitCode {
     let arguments = help::parse_arguments();
@@ -60,6 +60,12 @@ fn main() -> ExitCode {
             range,
             arguments,
         } => exit_code_of_check(runtime.block_on(remove(&name, arguments, key, range))),
+        Command::Revoke {
+            name,
+            key,
+            token,
+            arguments,
+        } => exit_code_of_check(runtime.block_on(revoke(&name, arguments, key, token))),
         Command::Append {
             name,
             message,

@@ -357,6 +357,7 @@ impl Extras {
         }
         let changed = self.leases.acquire(0, String::new()).await?;
         assert!(changed.set_value("lease 0".to_owned()).await?);
+        assert!(!self.leases.revoke(0, changed.token() + 1).await?);
         held.push(changed);
         Ok((self, held))
     }

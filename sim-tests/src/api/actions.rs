@@ -56,7 +56,7 @@ actions! {
 
 actions! {
     /// A call on a set of leases or on a lease.
-    LeaseCall { Acquire, AcquireBriefly, TryAcquire, Release, DropLease, SetValue, }
+    LeaseCall { Acquire, AcquireBriefly, TryAcquire, Release, DropLease, SetValue, Revoke, }
 }
 
 actions! {
@@ -323,6 +323,7 @@ fn describe_lease_call(call: LeaseCall, argument: Argument, handle: &str) -> Str
         LeaseCall::Release => "oldest_lease.release()".to_owned(),
         LeaseCall::DropLease => "drop(oldest_lease)".to_owned(),
         LeaseCall::SetValue => "oldest_lease.set_value(value)".to_owned(),
+        LeaseCall::Revoke => format!("{handle}.revoke({key}, last_token)"),
     }
 }
 

@@ -144,6 +144,8 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReleasedWhileHeld
         | Mutant::ClientAcquiresInMemory
         | Mutant::FencingTokenReused
+        | Mutant::RevokedKeyFreedEarly
+        | Mutant::RevokedLeaseRenewed
         | Mutant::WaiterOvertakes => Some("api-leases"),
         Mutant::TicketNotRequired | Mutant::UncheckedTicketAccepted => Some("api-guest"),
         Mutant::KnownConsumersNotAwaited

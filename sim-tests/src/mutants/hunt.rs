@@ -183,6 +183,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StaleUpdateApplied
         | Mutant::RestoreLowersToken
         | Mutant::LeaseTimedFromReply
+        | Mutant::RevokedKeyFreedEarly
+        | Mutant::RevokedLeaseRenewed
         | Mutant::ReleasedWhileHeld
         | Mutant::SuspendIgnored
         | Mutant::FailedReleaseForgotten

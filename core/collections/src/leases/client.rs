@@ -185,8 +185,8 @@ impl Client {
             self.lose_leases();
         } else if let Some(session) = self.session.current {
             // A lagging replica cannot report a grant that has already ended. A grant ends only if
-            // this client releases it or the session expires, and a lapsed session was handled
-            // above.
+            // this client releases it, or after the deadline of the last renewal that has found it
+            // intact, and a lapsed session was handled above.
             self.waiting.retain(|id, _| {
                 let token = granted(session, *id);
                 self.events
@@ -247,13 +247,17 @@ impl Client {
         {
             return self.end_session();
         }
-        let (is_open, denied) = reply.unwrap_or_default();
-        for id in denied {
+        let outcome = reply.unwrap_or_default();
+        for id in outcome.denied {
             self.events
                 .extend(self.waiting.remove(&id).map(|_| Event::Denied(id)));
         }
-        if !is_open {
+        if !outcome.is_open {
             return self.end_session();
+        }
+        // Safety: the renewal must not extend a revoked lease, whose key is about to pass on.
+        if !mutant!(self, RevokedLeaseRenewed) {
+            self.lose_revoked(outcome.revoked);
         }
         // Safety: the lease is timed from when the renewal was sent, not from the reply. Other
         // nodes may have observed the renewal and restarted their expiry timers at any time after
@@ -305,6 +309,21 @@ impl Client {
         self.events
             .extend(self.held.iter().copied().map(Event::Lost));
         self.releases.append(&mut self.held);
+    }
+
+    /// Ends the `revoked` claims. Their release confirms that to the table.
+    fn lose_revoked(&mut self, revoked: Vec<(ClaimId, u64)>) {
+        for (id, token) in revoked {
+            // The replica may not have shown the grant yet, and may never do so.
+            if self.waiting.remove(&id).is_some() {
+                self.events.push_back(Event::Granted(id, token));
+                self.held.insert(id);
+            }
+            if self.held.remove(&id) {
+                self.events.push_back(Event::Lost(id));
+                self.releases.insert(id);
+            }
+        }
     }
 
     /// Forgets the session. Its waiting requests are queued again in the next session.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_base::wire::bounded_list::BoundedVec;
 
-use super::table::{Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Update};
+use super::table::{
+    Claim, ClaimId, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateOutcome,
+};
 use crate::caller::CommandCaller;
 use crate::codec::{
     Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field, put,
@@ -20,6 +22,9 @@ use crate::value::{AnyValue, ValueType};
 use crate::{AnyChange, Reply};
 
 type LeaseTypes = (KeyType, ValueType);
+
+/// The variant number of [`LeaseOperation::Revoke`].
+pub(crate) const REVOKE: u32 = 3;
 
 impl Encode for LeaseRequest {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
@@ -42,6 +47,12 @@ impl Decode for LeaseRequest {
     }
 }
 
+impl Encode for UpdateOutcome {
+    fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
+        put(self, to)
+    }
+}
+
 impl Encode for LeaseOperation {
     fn encode(&self, to: &mut Encoder) -> Result<(), ElementEncodeError> {
         // A full disk must not end the leases, whose table is small.
@@ -53,6 +64,7 @@ impl Encode for LeaseOperation {
             }
             Self::Expire(sessions) => put(&(1_u32, sessions), to),
             Self::SetValue(session, claim, value) => (2_u32, session, claim, value).encode(to),
+            Self::Revoke(key, token) => (REVOKE, key, token).encode(to),
         }
     }
 }
@@ -72,6 +84,7 @@ impl Decode for LeaseOperation {
                 from.next()?,
                 field(from, types.1)?,
             )),
+            REVOKE => Ok(Self::Revoke(field(from, types.0)?, from.next()?)),
             _ => Err(unknown_variant()),
         }
     }
@@ -84,6 +97,8 @@ pub(crate) enum Item {
     Session((SessionId, PeerId, u64, u64)),
     /// The token, session and identifier of a claim, and its key and value.
     Claim((u64, SessionId, ClaimId), AnyKey, AnyValue),
+    /// The original session, the identifier and the token of a revoked claim.
+    Revoked((SessionId, ClaimId, u64)),
 }
 
 impl Encode for Item {
@@ -92,6 +107,7 @@ impl Encode for Item {
             Self::LastToken(token) => put(&(0_u32, token), to),
             Self::Session(session) => put(&(1_u32, session), to),
             Self::Claim(claim, key, value) => (2_u32, claim, key, value).encode(to),
+            Self::Revoked(revoked) => put(&(3_u32, revoked), to),
         }
     }
 }
@@ -109,6 +125,7 @@ impl Decode for Item {
                 field(from, key)?,
                 field(from, value)?,
             )),
+            3 => Ok(Self::Revoked(from.next()?)),
             _ => Err(unknown_variant()),
         }
     }
@@ -155,7 +172,10 @@ impl ContentsKind for LeaseTable {
             };
             queue.iter().map(item).collect::<Vec<_>>()
         });
-        last_token.into_iter().chain(sessions).chain(claims)
+        let revoked = self.revoked.into_iter();
+        let revoked = revoked.map(|((session, id), token)| Item::Revoked((session, id, token)));
+        let items = last_token.into_iter().chain(sessions);
+        items.chain(claims).chain(revoked)
     }
 
     fn restore_item(&mut self, item: Item) -> Result<(), ElementDecodeError> {
@@ -184,6 +204,10 @@ impl ContentsKind for LeaseTable {
                     value,
                 });
                 is_new && is_last && token <= self.last_token
+            }
+            Item::Revoked((session, id, token)) => {
+                self.sessions.contains_key(&session)
+                    && self.revoked.insert((session, id), token).is_none()
             }
         };
         is_valid.then_some(()).ok_or(ElementDecodeError::Malformed(

@@ -14,6 +14,10 @@
 //! before it was sent. The table ignores the expiry if the session has been renewed since. The
 //! holder therefore stops using a lease before the key passes to another node, unless one clock
 //! runs 25 % faster than another (Gray and Cheriton, *Leases*, 1989).
+//!
+//! A revocation moves a claim to a session that no node renews. The reply to each later update of
+//! the original session reports the revocation, so only earlier renewals have extended the lease.
+//! The holder's release confirms the loss, and frees the key before that session expires.
 
 mod client;
 mod codec;
@@ -23,7 +27,8 @@ mod tests;
 
 pub use crate::sessions::Moment;
 pub use client::{Client, Event, Failure, Settings};
+pub(crate) use codec::REVOKE;
 pub use table::{
-    ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateReply,
+    ClaimId, Holder, LeaseOperation, LeaseRequest, LeaseTable, Update, UpdateOutcome, UpdateReply,
     WAITING_CLAIMS_MAX,
 };

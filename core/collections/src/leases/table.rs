@@ -17,7 +17,7 @@ use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
 use crate::value::{AnyValue, ValueType};
-use crate::{AnyChange, QueueChange};
+use crate::{AnyChange, COMMAND_ITEMS_MAX, QueueChange};
 
 /// The upper limit of an update's `min_token`. It leaves enough higher tokens for any workload.
 const MIN_TOKEN_MAX: u64 = 1 << 63;
@@ -31,9 +31,20 @@ pub const WAITING_CLAIMS_MAX: usize = 65_536;
 /// Identifies a claim among those of one node.
 pub type ClaimId = u64;
 
-/// The result of an update: whether the session is still open, and the requests that were denied.
-/// The result is `None` if the session does not exist or the update is stale.
-pub type UpdateReply = Option<(bool, Vec<ClaimId>)>;
+/// The result of an update, which is `None` if the session does not exist or the update is stale.
+pub type UpdateReply = Option<UpdateOutcome>;
+
+/// The state of a session after an update.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateOutcome {
+    pub(super) is_open: bool,
+    /// The requests of the update that were denied.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, COMMAND_ITEMS_MAX>")]
+    pub(super) denied: Vec<ClaimId>,
+    /// The revoked claims that the session has not released yet, with their tokens.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, COMMAND_ITEMS_MAX>")]
+    pub(super) revoked: Vec<(ClaimId, u64)>,
+}
 
 /// The holder of a key, as the command-line tool shows it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,6 +94,8 @@ pub enum LeaseOperation {
     /// Replaces the value of a claim that holds its key, without renewing its session. The reply is
     /// `None` if the claim does not hold its key.
     SetValue(SessionId, ClaimId, AnyValue),
+    /// Revokes the claim that holds the key with this token. The reply is `None` if there is none.
+    Revoke(AnyKey, u64),
 }
 
 /// The key and the token of each claim of a session.
@@ -103,6 +116,8 @@ pub(super) struct Claim {
 pub struct LeaseTable {
     pub(super) last_token: u64,
     pub(super) sessions: im::OrdMap<SessionId, Session<SessionClaims>>,
+    /// The token of each revoked claim, until its original session releases it or ends.
+    pub(super) revoked: im::OrdMap<(SessionId, ClaimId), u64>,
     /// No queue is empty, and each is sorted by token.
     pub(super) queues: im::OrdMap<AnyKey, Arc<VecDeque<Claim>>>,
     /// The number of values that the local type cannot decode.
@@ -119,6 +134,7 @@ impl LeaseTable {
         Self {
             last_token: 0,
             sessions: im::OrdMap::new(),
+            revoked: im::OrdMap::new(),
             queues: im::OrdMap::new(),
             undecodable: 0,
             types,
@@ -225,9 +241,52 @@ impl LeaseTable {
                 let previous = std::mem::replace(&mut holder.value, value);
                 self.undecodable -= previous.undecodable_count();
                 changes.push(|| self.describe(key));
-                Some((true, Vec::new()))
+                Some(UpdateOutcome::default())
+            }
+            LeaseOperation::Revoke(key, token) => {
+                self.revoke(&key, token, changes)?;
+                Some(UpdateOutcome::default())
             }
         }
+    }
+
+    /// Moves the holder of `key` to a new session, whose identifier is the token.
+    ///
+    /// Safety: the holder may not know of the revocation, so its claim must keep the key. No node
+    /// renews the new session, which therefore expires after the holder's last deadline.
+    fn revoke(
+        &mut self,
+        key: &AnyKey,
+        token: u64,
+        changes: &mut ChangeCollector<AnyChange>,
+    ) -> Option<()> {
+        let queue = self.queues.get_mut(key)?;
+        let holder = queue.front().filter(|it| it.token == token)?;
+        let session = holder.session;
+        let id = holder.id;
+        // A repeated revocation must not restart the wait.
+        if self.sessions.contains_key(&token) {
+            return (session == token).then_some(());
+        }
+        let original = self.sessions.get_mut(&session)?;
+        let claim = original.claims.remove(&id)?;
+        let expiring = Session {
+            claims: SessionClaims::unit(id, claim),
+            ..original.clone()
+        };
+        Arc::make_mut(queue).front_mut()?.session = token;
+        self.sessions.insert(token, expiring);
+        self.revoked.insert((session, id), token);
+        if mutant!(self, RevokedKeyFreedEarly) {
+            self.close(token, changes);
+        }
+        Some(())
+    }
+
+    /// Returns the revoked claims of a session, with their tokens.
+    fn revoked_from(&self, session: SessionId) -> Vec<(ClaimId, u64)> {
+        let revoked = self.revoked.range((session, 0)..=(session, ClaimId::MAX));
+        revoked.map(|((_, id), token)| (*id, *token)).collect()
     }
 
     fn update(
@@ -259,11 +318,18 @@ impl LeaseTable {
                 denied.push(request.id);
             }
         }
-        let is_open = !renewal.closes && !self.sessions.get(&id)?.claims.is_empty();
+        let revoked = self.revoked_from(id);
+        // Safety: closing the session would free its revoked keys before the holder has confirmed.
+        let is_needed = !self.sessions.get(&id)?.claims.is_empty() || !revoked.is_empty();
+        let is_open = !renewal.closes && is_needed;
         if !is_open {
             self.close(id, changes);
         }
-        Some((is_open, denied))
+        Some(UpdateOutcome {
+            is_open,
+            denied,
+            revoked,
+        })
     }
 
     fn enqueue(
@@ -313,6 +379,9 @@ impl LeaseTable {
         claim: ClaimId,
         changes: &mut ChangeCollector<AnyChange>,
     ) {
+        if let Some(token) = self.revoked.remove(&(session, claim)) {
+            return self.close(token, changes);
+        }
         let claims = self
             .sessions
             .get_mut(&session)
@@ -341,6 +410,9 @@ impl LeaseTable {
         // to a waiter of the same session.
         for claim in claims.unwrap_or_default().keys().rev() {
             self.release(id, *claim, changes);
+        }
+        for (claim, _) in self.revoked_from(id) {
+            self.release(id, claim, changes);
         }
         self.sessions.remove(&id);
     }

@@ -7,11 +7,12 @@ use smalti_consensus::Generation;
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;
+use crate::codec::{Decoder, Encoder};
 use crate::element::KeyType;
 use crate::history::ChangeCollector;
 use crate::sessions::SessionExpiry;
 use crate::value::ValueType;
-use crate::{AnyChange, AnyKey, AnyValue};
+use crate::{AnyChange, AnyKey, AnyValue, Contents};
 
 const TTL: Duration = Duration::from_secs(12);
 const UNKNOWN: Failure = Failure {
@@ -36,7 +37,7 @@ impl Cluster {
                 ttl: TTL,
                 min_token: 0,
             };
-            let mut client = Client::new(settings, u64::from(node) << 32);
+            let mut client = Client::new(settings, u64::from(node + 1) << 32);
             client.mutant = mutant;
             client
         };
@@ -109,6 +110,29 @@ impl Cluster {
     fn lock(&mut self, node: usize, id: ClaimId) -> Option<u64> {
         self.request(node, id, 0, 1);
         token(&self.run(node))
+    }
+
+    /// Revokes the lease of key 0, and returns whether it had this token.
+    fn revoke(&mut self, token: u64) -> bool {
+        let revocation = LeaseOperation::Revoke(AnyKey::new(0_u32), token);
+        self.apply(revocation).is_some()
+    }
+}
+
+impl LeaseTable {
+    /// Returns the table that a snapshot of this one restores.
+    fn through_snapshot(&self) -> Self {
+        let mut restored = Self::new(self.types);
+        let mut cursor = self.item_cursor();
+        let mut encoder = Encoder::default();
+        while let Some(encoded) = cursor(&mut encoder) {
+            encoded.unwrap();
+        }
+        let mut decoder = Decoder::new(&encoder.bytes);
+        while !decoder.rest.is_empty() {
+            restored.restore_next(&mut decoder).unwrap();
+        }
+        restored
     }
 }
 
@@ -247,7 +271,58 @@ fn commands_are_bounded(mut it: Cluster) {
     assert_eq!(it.run(0).len(), 8);
 }
 
-const RULES: [MutantTest<Cluster>; 10] = [
+fn a_revoked_key_passes_on_after_the_confirmation(mut it: Cluster) {
+    let held = it.lock(0, 0).unwrap();
+    it.request(0, 1, 1, 1);
+    it.run(0);
+    it.lock(1, 0);
+    assert!(!it.revoke(held + 1) && it.revoke(held));
+    assert_eq!(it.run(1), [], "a revoked lease keeps its key");
+    it.advance(TTL / 3);
+    assert_eq!(it.run(0), [Event::Lost(0), Event::Released(0)]);
+    assert!(token(&it.run(1)).is_some() && !it.revoke(held));
+    assert!(it.table.revoked.is_empty() && it.table.queues.len() == 2);
+}
+
+/// The holder's renewals are applied, but it receives no reply until the key has passed on.
+fn a_revoked_key_passes_on_without_a_confirmation(mut it: Cluster) {
+    it.request(0, 0, 0, 1);
+    let opening = it.command(0).unwrap();
+    let reply = it.apply(opening);
+    it.clients[0].completed(it.now, Ok((it.generation, reply)));
+    let lagging = it.table.clone();
+    let held = lagging.granted(it.clients[0].session(), 0).unwrap();
+    it.lock(1, 0);
+    for _ in 0..3 {
+        assert!(it.revoke(held) && it.run(1).is_empty());
+        it.advance(TTL * 5 / 12);
+        let renewal = it.clients[0].poll_command(it.now).unwrap();
+        it.apply(renewal);
+        it.clients[0].completed(it.now, Err(UNKNOWN));
+    }
+    assert!(token(&it.run(1)).is_some());
+
+    it.table = it.table.through_snapshot();
+    it.advance(TTL / 12);
+    let renewal = it.clients[0].poll_command(it.now).unwrap();
+    let reply = it.apply(renewal);
+    it.clients[0].completed(it.now, Ok((it.generation, reply)));
+    it.clients[0].observe(it.now, |session, claim| lagging.granted(session, claim));
+    let expected = [Event::Granted(0, held), Event::Lost(0)];
+    assert_eq!(it.events(0), expected, "a revoked lease is not renewed");
+}
+
+const RULES: [MutantTest<Cluster>; 12] = [
+    (
+        Mutant::RevokedKeyFreedEarly,
+        a_revoked_key_passes_on_after_the_confirmation,
+        "a revoked lease keeps its key",
+    ),
+    (
+        Mutant::RevokedLeaseRenewed,
+        a_revoked_key_passes_on_without_a_confirmation,
+        "a revoked lease is not renewed",
+    ),
     (
         Mutant::WaiterOvertakes,
         grants_in_order_and_forgets_free_keys,

@@ -44,11 +44,6 @@ pub(crate) trait ClientService: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Returns whether the group is a set of leases.
-    fn grants_leases(&self) -> bool {
-        false
-    }
-
     /// Returns whether large results may fill the path to a client.
     fn window_growth(&self) -> WindowGrowth {
         WindowGrowth::Adaptive

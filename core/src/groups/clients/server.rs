@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::wire::{self, Alpn, FrameError};
 use smalti_consensus::clients::{
@@ -111,16 +110,10 @@ async fn authorize(
     let is_writer = access
         .verifier()
         .is_none_or(|it| request.proof.proves_write_key(session, &it));
-    let is_durable = groups.is_durable(request.group);
-    // Safety: an in-memory group can restart empty while a client is still running, and would then
-    // grant that client's lease to a second holder.
-    let accepts_commands = groups.service(request.group).is_none_or(|(_, service)| {
-        is_durable || !service.grants_leases() || mutant!(ClientAcquiresInMemory)
-    });
     let accepted = GatewayAccepted {
         proof: MemberProof::new(session, &key, &access),
-        may_write: is_writer && accepts_commands,
-        is_durable,
+        may_write: is_writer,
+        is_durable: groups.is_durable(request.group),
         requires_tickets: gate.is_some(),
     };
     if let Service::Gateway { allows_stale } = request.service {

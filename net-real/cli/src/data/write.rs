@@ -1,4 +1,4 @@
-//! `smalti put`, `smalti remove` and `smalti append`.
+//! `smalti put`, `smalti remove`, `smalti revoke` and `smalti append`.
 
 use clap::Args;
 use smalti::Consistency;
@@ -74,6 +74,9 @@ fn wrong_arguments(client: &RawClient, name: &str, [map, set, cell]: [&str; 3]) 
         CollectionKind::Map => format!("'{name}' is a map; pass {map}"),
         CollectionKind::Set => format!("'{name}' is a set; pass {set}"),
         CollectionKind::Cell => format!("'{name}' is a cell; pass {cell}"),
+        CollectionKind::Leases => {
+            format!("'{name}' is a set of leases; use `smalti revoke` to free a key")
+        }
         _ => {
             format!("'{name}' is not a map, a set or a cell, so only its application can write it")
         }
@@ -147,6 +150,29 @@ pub(crate) async fn remove(
         let removed = client.remove(key).await.map_err(explain)?;
         let line = Line::default().with("version", Some(removed.version.index));
         Ok(line.with("removed", Some(removed.output)))
+    })
+    .await
+}
+
+/// Revokes the lease that holds a key with `token`.
+pub(crate) async fn revoke(
+    name: &str,
+    arguments: WriteArguments,
+    key: String,
+    token: u64,
+) -> Result<bool, Failure> {
+    run(name, arguments, async |observer, gateway| {
+        let client = collection(observer, name, &gateway)?;
+        if client.kind() != CollectionKind::Leases {
+            return Err(failed(format_args!("'{name}' is not a set of leases")));
+        }
+        let key = find_key(&client, name, &key).await?;
+        if !client.revoke(key, token).await.map_err(explain)? {
+            return Err(failed(format_args!(
+                "no lease holds this key with the token {token}; `smalti inspect` lists the holders"
+            )));
+        }
+        Ok(Line::default().with("revoked", Some(token)))
     })
     .await
 }

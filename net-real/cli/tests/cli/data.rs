@@ -226,7 +226,9 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
         ),
         ("put vec:vec 0 1", "is not a map, a set or a cell"),
         ("put once:once 1", "is not a map, a set or a cell"),
-        ("remove leases:locks 1", "is not a map, a set or a cell"),
+        ("remove leases:locks 1", "use `smalti revoke`"),
+        ("revoke leases:locks 1 1", "no lease holds this key"),
+        ("revoke map:prices 1 1", "is not a set of leases"),
         ("put log:log 1 2", "is a log"),
         ("append map:prices 1", "is a collection"),
         ("put map:missing 1 2", "has opened a group 'missing'"),
@@ -419,6 +421,22 @@ async fn tap_prints_typed_and_raw_messages_and_needs_a_ticket() {
         assert_eq!(printed, line(r#"{"cents":5,"note":null}"#).as_bytes());
     })
     .await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoke_frees_one_key_of_a_running_node() {
+    let node = node().build().await.unwrap();
+    let locks = Leases::<String>::builder(&node, "locks").online_writer();
+    let locks = locks.await.unwrap();
+    let hung = locks.lock("nightly".to_owned()).await.unwrap();
+    let other = locks.lock("other".to_owned()).await.unwrap();
+
+    let token = hung.token();
+    let printed = output(&node, &format!("revoke leases:locks nightly {token}")).await;
+    assert_eq!(printed.trim(), format!("{{\"revoked\":{token}}}"));
+    let next = locks.lock("nightly".to_owned()).await.unwrap();
+    assert!(!hung.is_held() && other.is_held() && next.token() > token);
     node.shutdown().await;
 }
 

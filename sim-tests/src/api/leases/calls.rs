@@ -8,7 +8,7 @@ use smalti::leases::{Lease, Leases};
 use smalti_sim::{sleep, timeout};
 use tokio::task::spawn_local;
 
-use super::model::{HoldRecord, RequestRecord};
+use super::model::{HoldRecord, RequestRecord, RevocationRecord};
 use crate::api::actions::{Argument, LeaseCall};
 use crate::api::handles::{AppHandle, HandleNeed, HandleUsage, TypedHandle};
 use crate::api::journal::{Method, Stamp};
@@ -134,6 +134,7 @@ impl AppProcess {
         let method = match call {
             LeaseCall::Acquire | LeaseCall::AcquireBriefly => Method::Acquire,
             LeaseCall::TryAcquire => Method::TryAcquire,
+            LeaseCall::Revoke => return self.revoke(argument).await,
             LeaseCall::Release | LeaseCall::DropLease | LeaseCall::SetValue => {
                 let oldest = self.leases.borrow_mut().pop_front();
                 return match (call, oldest) {
@@ -257,6 +258,33 @@ impl AppProcess {
         Ok(())
     }
 
+    /// Revokes the latest lease of a key, which may have ended.
+    async fn revoke(&self, argument: Argument) -> Result<(), Error> {
+        let handle = self.select(argument, HandleNeed::Any).await?;
+        let key = argument.key();
+        let call = self.begin(Method::Removal, Some(handle.index()));
+        let (index, token) = {
+            let leases = &mut self.journal().leases;
+            let latest = leases.holds.iter().rfind(|it| it.request.key == key);
+            let token = latest.map_or(0, |it| it.token);
+            leases.revocations.push(RevocationRecord {
+                call: call.index,
+                token,
+                is_revoked: None,
+            });
+            (leases.revocations.len() - 1, token)
+        };
+        let is_revoked = call.end(match &handle.typed {
+            TypedHandle::Leases(leases) => leases.revoke(key, token).await,
+            TypedHandle::LeaseClient(leases) => leases.revoke(key, token).await,
+            TypedHandle::Locks(locks) => locks.revoke(key, token).await,
+            TypedHandle::LockClient(locks) => locks.revoke(key, token).await,
+            _ => unreachable!("the handle belongs to a set of leases"),
+        })?;
+        self.journal().leases.revocations[index].is_revoked = Some(is_revoked);
+        Ok(())
+    }
+
     async fn set_value(&self, held: Rc<HeldLease>) -> Result<(), Error> {
         if let TypedLease::WithValue(lease) = &held.lease {
             let call = self.begin(Method::Write, Some(held.usage.index));
@@ -268,7 +296,9 @@ impl AppProcess {
                 (Ok(true), Some(handle)) => {
                     self.check_value(handle, &held, *lease.key(), value).await;
                 }
-                (Ok(false), _) if held.poll() => {
+                (Ok(false), _)
+                    if held.poll() && !self.journal().may_be_revoked(held.hold.index) =>
+                {
                     self.fail("set_value reports the loss of a lease that is held");
                 }
                 _ => {}

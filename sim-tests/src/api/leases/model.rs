@@ -37,10 +37,19 @@ impl HoldRecord {
     }
 }
 
+#[derive(Debug)]
+pub(super) struct RevocationRecord {
+    pub(super) call: CallIndex,
+    pub(super) token: u64,
+    /// The result, if the call has succeeded.
+    pub(super) is_revoked: Option<bool>,
+}
+
 #[derive(Debug, Default)]
 pub(in crate::api) struct LeaseRecords {
     pub(super) requests: Vec<RequestRecord>,
     pub(super) holds: Vec<HoldRecord>,
+    pub(super) revocations: Vec<RevocationRecord>,
     /// The holds whose value a read of the holder has lacked.
     pub(super) unpublished: Vec<usize>,
 }
@@ -142,7 +151,26 @@ impl Journal {
             );
             excuse = Some(self.excuse_loss(period).ok_or(violation)?);
         }
+        for revocation in self.revocations_of(hold) {
+            let period = self.call(revocation.call).period;
+            let is_held_after = |time| hold.last_held.is_some_and(|last| last > time);
+            let violation = match revocation.is_revoked {
+                Some(true) if is_held_after(period.until.plus(EXPIRY)) => "a revoked lease remains",
+                Some(false) if is_held_after(period.until) => "revoke misses a lease that is held",
+                _ => continue,
+            };
+            let period = call.period.from.until(hold.ended);
+            if self
+                .effective_calls(Method::Delete, period)
+                .next()
+                .is_none()
+            {
+                let violation = format!("{violation}: {}", describe(hold));
+                excuse = Some(self.excuse_loss(period).ok_or(violation)?);
+            }
+        }
         if hold.is_lost
+            && !self.may_be_revoked(index)
             && !self.may_end_session(call, period)
             && !self.process(call.process).is_guest
         {
@@ -153,6 +181,22 @@ impl Journal {
             excuse = Some(self.excuse_outage(period).ok_or(violation)?);
         }
         Ok(excuse)
+    }
+
+    /// Returns the revocations of a hold by nodes that have the credentials.
+    fn revocations_of(&self, hold: &HoldRecord) -> impl Iterator<Item = &RevocationRecord> {
+        let revocations = self.leases.revocations.iter();
+        revocations.filter(|it| it.token == hold.token && !self.is_unauthorized(self.call(it.call)))
+    }
+
+    /// Returns whether a revocation of the hold at `index` may have taken effect before its end.
+    pub(super) fn may_be_revoked(&self, index: usize) -> bool {
+        let hold = &self.leases.holds[index];
+        // A guest can revoke the leases of its own group.
+        !self.is_of_members(hold.request)
+            || self.revocations_of(hold).any(|it| {
+                it.is_revoked != Some(false) && self.call(it.call).period.from < hold.ended
+            })
     }
 
     /// Returns whether the application has done something that ends the session of a request.
