@@ -123,10 +123,14 @@ impl<E: Datum> OutputConsumerBuilder<E> {
 
     /// Sets the first message. The default is [`Start::Now`].
     ///
-    /// If the builder comes from an open log, or from a group that has been online, `Start::Now`
-    /// includes every message that is appended after [`build`](Self::build). Otherwise, the
-    /// consumer starts when it has [subscribed](crate::streams::StreamConditions::subscribed) to a
-    /// member, and its position is empty until then.
+    /// `Start::Now` and [`Start::Last`] refer to the end of the log. For every kind of handle, that
+    /// end is fixed by the time that the consumer has first
+    /// [subscribed](crate::streams::StreamConditions::subscribed), and the consumer receives every
+    /// message that is appended afterwards. Until then, its position can be empty.
+    ///
+    /// If the builder comes from a member that has been online, for example from `online_writer`,
+    /// [`build`](Self::build) already fixes the start. That does not apply to a client, or to a
+    /// `writer` that is still joining.
     ///
     /// With [`Start::After`], the consumer checks that the group still has the history that the
     /// position belongs to. An empty position starts with the oldest retained message.
@@ -193,6 +197,9 @@ impl<E: Datum> OutputConsumerBuilder<E> {
 
     /// Creates the consumer, which waits for a member of the group in the background.
     ///
+    /// Await `consumer.when().subscribed()` before you cause the messages that the consumer must
+    /// receive, because its [start](Self::start) may not be fixed earlier.
+    ///
     /// # Errors
     /// - [`LogError::Open`] if a key is empty or does not match the write verifier, or if the node
     ///   is shutting down.
@@ -205,6 +212,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
     /// let consumer = log.consumer().build()?;
     /// consumer.when().subscribed().await?;
+    /// log.append("the consumer receives this message".to_owned()).await?;
     /// # Ok(()) }
     /// ```
     pub fn build(self) -> Result<Consumer<E>, LogError> {

@@ -7,6 +7,7 @@ mod appending;
 mod clients;
 mod cluster;
 mod consumer_groups;
+mod consumers;
 mod dropped_handles;
 mod forgetting;
 mod keys_and_ids;
