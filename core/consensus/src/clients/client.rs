@@ -9,14 +9,15 @@ use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
+use super::selection::SelectionInput;
 use super::window::REPORT_LEN;
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
 };
 
-/// The minimum interval at which a client that only reads returns to its first choice of a gateway.
-/// Each client adds up to twice as much, so that they do not all move at once.
+/// The minimum interval at which a client reconsiders its gateway. Each client adds up to twice as
+/// much, so that they do not all move at once.
 const RETURN_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// The number of consecutive idle intervals for which a request may fail to reach the gateway.
@@ -127,6 +128,8 @@ pub struct ClientMachine {
     was_used: bool,
     return_interval: Duration,
     return_at: Instant,
+    /// The term in which this client has last tried to move to the leader.
+    followed: Option<Term>,
     /// The beginning of the next part.
     fragments: Vec<u8>,
     /// The number of received bytes of results that the gateway does not know of yet.
@@ -160,6 +163,7 @@ impl ClientMachine {
             was_used: false,
             return_interval: RETURN_INTERVAL_MIN * (1_000 + random as u32 % 2_000) / 1_000,
             return_at: Instant::ZERO,
+            followed: None,
             fragments: Vec::new(),
             unreported: 0,
             check_at: Instant::ZERO,
@@ -181,23 +185,32 @@ impl ClientMachine {
         self.seen
     }
 
-    /// Returns the leader if this client has written, in which case it prefers that gateway.
-    #[must_use]
-    pub fn preferred_gateway(&self) -> Option<PeerId> {
-        self.session.session()?;
-        Some(self.status?.leader?.0.peer)
+    /// Returns the gateway that the client prefers, if it should reconsider its current one now.
+    ///
+    /// A client that has written prefers the leader, and also reconsiders once in each term. Any
+    /// other client returns to its first choice, because such clients would otherwise all end up at
+    /// the member that has restarted least recently.
+    pub fn poll_preference(&mut self, now: Instant) -> Option<SelectionInput> {
+        let status = self.status?;
+        let leader = match self.session.session() {
+            Some(_) => Some(status.leader?),
+            None => None,
+        };
+        let (leader, term) = leader.unzip();
+        let is_due = now >= self.return_at || (term.is_some() && term != self.followed);
+        // A result that has arrived in part would start again at the next gateway.
+        if !is_due || self.has_partial_result() {
+            return None;
+        }
+        self.return_at = now + self.return_interval;
+        self.followed = term;
+        Some(leader.map_or(SelectionInput::PreferFirstChoice, |leader| {
+            SelectionInput::Prefer(leader.peer)
+        }))
     }
 
-    /// Returns whether the client should move to its first choice now. Without such moves, the
-    /// clients that only read would all end up at the member that has restarted least recently.
-    pub fn poll_return(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.return_at && self.session.session().is_none();
-        // A result that has arrived in part would start again.
-        let is_due = is_due && self.reads.values().all(|read| read.parts.is_empty());
-        if is_due {
-            self.return_at = now + self.return_interval;
-        }
-        is_due
+    fn has_partial_result(&self) -> bool {
+        !self.fragments.is_empty() || self.reads.values().any(|read| !read.parts.is_empty())
     }
 
     /// Returns whether the gateway still sends, but does not receive or answer requests.
@@ -493,6 +506,7 @@ impl ClientMachine {
         let index = Index::ZERO;
         if self.seen.is_none_or(|seen| seen.generation != generation) {
             self.seen = Some(Version { generation, index });
+            self.followed = None;
             // Safety: the new generation may include the sent commands, but has no record of them.
             // The id of the session may also belong to another one there.
             if !mutant!(self.config, SessionOutlivesGeneration) {

@@ -46,9 +46,6 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a move waits for the commands in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The minimum time between two attempts to move to the same member.
-const MOVE_INTERVAL: Duration = Duration::from_secs(5);
-
 /// A member that the catalog lists.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
@@ -157,13 +154,6 @@ struct Gateway {
     seeks_first_choice: bool,
 }
 
-/// The last attempt to move.
-#[derive(Clone, Copy, Debug)]
-struct TriedMove {
-    target: PeerId,
-    retry_at: Instant,
-}
-
 /// The gateway of one client, its pending requests, and the recent failures of the members.
 #[derive(Debug)]
 pub struct MemberSelection {
@@ -177,7 +167,6 @@ pub struct MemberSelection {
     failures: BTreeMap<PeerId, u32>,
     /// The members that have failed before the last progress.
     avoided: BTreeSet<PeerId>,
-    tried: Option<TriedMove>,
     outputs: VecDeque<SelectionOutput>,
 }
 
@@ -193,7 +182,6 @@ impl MemberSelection {
             suspects,
             failures: BTreeMap::new(),
             avoided: BTreeSet::new(),
-            tried: None,
             outputs: [SelectionOutput::ListCandidates].into(),
         }
     }
@@ -358,13 +346,19 @@ impl MemberSelection {
     }
 
     fn start_move(&mut self, now: Instant, target: PeerId) {
+        // The target of an earlier move may be a leader that has failed.
+        self.requests.retain(|peer, request| {
+            let is_outdated = request.purpose == RequestPurpose::Move && *peer != target;
+            if is_outdated {
+                self.outputs.push_back(SelectionOutput::Cancel(*peer));
+            }
+            !is_outdated
+        });
         let is_moving = self
             .requests
             .values()
             .any(|it| it.purpose == RequestPurpose::Move);
         if !is_moving && self.gateway().is_some_and(|gateway| gateway != target) {
-            let retry_at = now + MOVE_INTERVAL;
-            self.tried = Some(TriedMove { target, retry_at });
             self.send(now, target, RequestPurpose::Move);
         }
     }
@@ -481,14 +475,7 @@ impl Machine for MemberSelection {
                 self.restart_progress_timeout(now);
             }
             SelectionInput::Unheard => self.reconsider(|it| it.is_unheard = true),
-            SelectionInput::Prefer(peer) => {
-                if self
-                    .tried
-                    .is_none_or(|it| it.target != peer || now >= it.retry_at)
-                {
-                    self.start_move(now, peer);
-                }
-            }
+            SelectionInput::Prefer(peer) => self.start_move(now, peer),
             SelectionInput::PreferFirstChoice => self.reconsider(|it| it.seeks_first_choice = true),
             SelectionInput::Drained => {
                 if let Some((&peer, _)) = self.requests.iter().find(|(_, it)| it.is_draining()) {

@@ -177,6 +177,29 @@ fn a_session_ends_with_its_client_or_else_drops_its_outputs_after_ten_minutes() 
     assert!(gateway.replica.sessions().get(session).is_none());
 }
 
+#[test]
+fn a_writer_prefers_the_leader_once_in_each_term_unless_a_result_is_arriving() {
+    let config = &Config::default();
+    let (mut log, mut client) = interrupted(config);
+    let mut gateway = TestGateway::new(config, true);
+    gateway.serve(&mut log, &mut client);
+    let prefers_leader = |client: &mut ClientMachine, seconds| {
+        let preference = client.poll_preference(NOW + Duration::from_secs(seconds));
+        matches!(preference, Some(SelectionInput::Prefer(_)))
+    };
+    assert!(prefers_leader(&mut client, 0));
+    assert!(!prefers_leader(&mut client, 29));
+    assert!(prefers_leader(&mut client, 90));
+
+    client.read(NOW, 0, ReadMode::Weak, bytes::Bytes::new());
+    client.receive(NOW, GatewayMessage::Part(0, "first".into()));
+    gateway.status.leader = Some((owner(2).member, Term(2)));
+    gateway.serve(&mut log, &mut client);
+    assert!(!prefers_leader(&mut client, 91));
+    client.receive(NOW, GatewayMessage::Answered(0, Ok(None)));
+    assert!(prefers_leader(&mut client, 91));
+}
+
 fn assert_lagging_gateway_waits(config: Config) {
     let config = &{ config };
     let (mut log, mut client) = interrupted(config);

@@ -385,10 +385,8 @@ impl ClientWorker {
 
     /// Tells the selection which gateway the client prefers, and whether it is ready to move.
     fn report_preference(&mut self, now: Instant) {
-        if self.search.gateway().is_some() && self.machine.poll_return(now) {
-            self.search.handle(now, SelectionInput::PreferFirstChoice);
-        } else if let Some(peer) = self.machine.preferred_gateway() {
-            self.search.handle(now, SelectionInput::Prefer(peer));
+        if let Some(preference) = self.machine.poll_preference(now) {
+            self.search.handle(now, preference);
         }
         if self.search.is_draining() && !self.machine.has_sent() {
             self.search.handle(now, SelectionInput::Drained);

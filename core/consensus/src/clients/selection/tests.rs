@@ -186,9 +186,9 @@ fn a_move_delays_commands_only_briefly((): ()) {
         client.run(SECOND);
         client.members.insert(peer(1), kind);
         let mut delay = Duration::ZERO;
+        client.handle(SelectionInput::Prefer(peer(1)));
         // The commands in flight never complete.
         for _ in 0..490 {
-            client.handle(SelectionInput::Prefer(peer(1)));
             client.run(10 * MS);
             delay += 10 * MS * u32::from(client.machine.is_draining());
         }
@@ -242,6 +242,19 @@ fn a_move_completes_as_soon_as_the_commands_have_drained() {
     assert_eq!(client.gateway, Some(peer(0)));
     client.handle(SelectionInput::Drained);
     assert_eq!(client.gateway, Some(peer(1)));
+}
+
+#[test]
+fn a_later_move_replaces_one_that_is_not_answered() {
+    let mut client = Client::new(&[Healthy]);
+    client.run(SECOND);
+    client
+        .members
+        .extend([(peer(1), Silent), (peer(2), Healthy)]);
+    client.handle(SelectionInput::Prefer(peer(1)));
+    client.handle(SelectionInput::Prefer(peer(2)));
+    client.run(2 * SECOND);
+    assert_eq!(client.gateway, Some(peer(2)));
 }
 
 #[test]
