@@ -179,10 +179,11 @@ impl<'a, C: Replicated> CollectionBuilder<'a, C> {
     /// timeout of the configuration, and ignores its storage. It never creates the collection.
     ///
     /// # Errors
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) if no member with a leader
-    /// is found within the command timeout, and
-    /// [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if all members refuse
-    /// this node's credentials.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) if no member with a leader is found within
+    ///   the command timeout.
+    /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if all members refuse this node's
+    ///   credentials.
+    /// - [`LimitExceeded`](crate::ErrorKind::LimitExceeded) if this node already has 320 clients.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -17,6 +17,7 @@ use smalti_consensus::events::{
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::LogError;
 use super::member::check_key;
@@ -202,7 +203,9 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// # Errors
     /// - [`LogError::Open`] if a key is empty or does not match the write verifier, or if the node
-    ///   is shutting down.
+    ///   is shutting down. Its kind is [`LimitExceeded`](crate::ErrorKind::LimitExceeded) if the
+    ///   node already has 2,048 consumers of logs and outputs. The slot of a dropped consumer
+    ///   becomes free in the background.
     /// - [`LogError::ForeignPosition`] if the start position belongs to another log.
     /// - [`KeyTooLong`](super::LogRefusal::KeyTooLong) if the filter exceeds 256 bytes, and
     ///   [`LogError::UnsupportedFilter`] if the consumer has a filter but reads no log.
@@ -238,6 +241,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         if let EventStart::At(start) = start {
             position.set(key, to_producer_position(start));
         }
+        let slot = EventClient::reserve(&groups)?;
         let streams = groups.streams();
         let (consumer, feed) = streams.feed(stream, &name, position, self.skips_undecodable);
         if feed.close.is_cancelled() {
@@ -248,6 +252,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             feed,
             name,
             is_subscribed: false,
+            _slot: slot,
         };
         worker.spawn();
         Ok(consumer)
@@ -313,6 +318,7 @@ struct OutputWorker {
     /// The group's name in logs.
     name: Name,
     is_subscribed: bool,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl OutputWorker {

@@ -18,9 +18,9 @@ mod window;
 pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
-    CLIENTS_ALPN, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN, FollowEnd, GatewayAccepted,
-    GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL, KeyFilter, MESSAGE_LEN_MAX,
-    Service, WATCHES_MAX, Withheld,
+    CLIENTS_ALPN, CLIENTS_MAX, CONSUMERS_MAX, ClientId, ClientMessage, ClientRequest, FRAGMENT_LEN,
+    FollowEnd, GatewayAccepted, GatewayMessage, GatewayRefusal, GatewayStatus, IDLE_INTERVAL,
+    KeyFilter, MESSAGE_LEN_MAX, Service, WATCHES_MAX, Withheld,
 };
 pub use self::selection::{
     Candidate, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,

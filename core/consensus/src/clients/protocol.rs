@@ -35,6 +35,12 @@ pub(super) const READS_MAX: usize = 4_096;
 /// The maximum number of watches of one client.
 pub const WATCHES_MAX: usize = 32_768;
 
+/// The maximum number of clients of one node.
+pub const CLIENTS_MAX: usize = 320;
+
+/// The maximum number of consumers of logs and outputs of one node.
+pub const CONSUMERS_MAX: usize = 2_048;
+
 /// Identifies the stream of a client on its gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);

@@ -19,6 +19,7 @@ pub(super) mod admin;
 pub(super) mod backlog;
 mod backups;
 pub(super) mod builder;
+mod client_slots;
 pub(super) mod commands;
 pub(super) mod conditions;
 mod credentials;

@@ -1,5 +1,6 @@
 //! Reads a group's events from its members, and fails over between them.
 
+use smalti_base::Error;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
@@ -8,6 +9,7 @@ use smalti_consensus::events::{
     EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventStart,
     FollowStep,
 };
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::search::{MemberSearch, SearchEvent};
 use crate::connections::LinkError;
@@ -29,6 +31,11 @@ pub(crate) struct EventClient {
 }
 
 impl EventClient {
+    /// Counts a consumer towards the limit of its node, until the result is dropped.
+    pub(crate) fn reserve(groups: &Groups) -> Result<OwnedSemaphorePermit, Error> {
+        groups.0.client_slots.consumer()
+    }
+
     pub(crate) fn new(
         groups: Groups,
         name: Name,

@@ -72,6 +72,7 @@ struct ClientShared {
     reloads: Arc<Semaphore>,
     signature: UniqueId,
     allows_stale: bool,
+    _slot: OwnedSemaphorePermit,
     _closing: DropGuard,
     _handle: HandleGuard,
 }
@@ -102,6 +103,7 @@ impl ClientOptions {
                 allows_stale,
                 ..
             } = self;
+            let slot = groups.0.client_slots.client()?;
             let (events, commands) = mpsc::unbounded_channel();
             let (reads, requests) = mpsc::unbounded_channel();
             let (state_sender, mut state) = watch::channel(ClientState::default());
@@ -167,6 +169,7 @@ impl ClientOptions {
                 reloads: Arc::new(Semaphore::new(RELOADS_MAX)),
                 signature: status.signature,
                 allows_stale,
+                _slot: slot,
                 _closing: closing,
             })))
         })
@@ -203,6 +206,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// - [`ErrorKind::Unavailable`] if no member with a leader is found within the command timeout.
     /// - [`ErrorKind::PermissionDenied`] if all members refuse this node's credentials.
     /// - [`ErrorKind::Incompatible`] if the group has another state machine.
+    /// - [`ErrorKind::LimitExceeded`] if this node already has 320 clients.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

@@ -2,13 +2,14 @@
 
 use std::cell::Cell;
 
+use futures_util::future::try_join_all;
 use smalti_core::logs::{Log, OutputConsumerBuilder};
-use smalti_core::select;
+use smalti_core::{Consumer, Error, ErrorKind, select};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::sleep;
 
 use super::cluster::{LOG, OUTSIDER, run};
-use super::{SECOND, in_memory, soon};
+use super::{SECOND, in_memory, receive, soon, until};
 
 #[test]
 fn a_consumer_of_any_handle_receives_every_message_after_it_has_subscribed() {
@@ -42,5 +43,35 @@ fn a_consumer_of_any_handle_receives_every_message_after_it_has_subscribed() {
             failed = append => failed,
             checked = soon(consume) => checked,
         }
+    });
+}
+
+#[test]
+fn consumers_and_clients_have_separate_limits() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        let node = cluster.node(OUTSIDER);
+        let connect = || Log::<u64>::builder(&node, LOG).client();
+        let consume = || cluster.consumer(in_memory()).build();
+        let mut consumers = Vec::from_iter(std::iter::from_fn(|| consume().ok()).take(5_000));
+        assert_eq!(consumers.len(), 2_048);
+        let error = Error::from(consume().unwrap_err());
+        assert_eq!(error.kind(), ErrorKind::LimitExceeded);
+        let mut clients = try_join_all((0..320).map(|_| connect())).await?;
+        assert_eq!(
+            connect().await.unwrap_err().kind(),
+            ErrorKind::LimitExceeded
+        );
+        until(|| consumers.iter().all(Consumer::is_online)).await;
+
+        clients.pop();
+        consumers.pop();
+        sleep(SECOND / 10).await;
+        let mut consumer = consume()?;
+        soon(consumer.when().subscribed()).await?;
+        connect().await?.append(0).await?;
+        receive(&mut consumer, 0..1).await;
+        assert_eq!(log.offsets().await?, 0..1);
+        Ok(())
     });
 }
