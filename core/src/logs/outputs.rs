@@ -155,8 +155,9 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// The serving member scans all messages from the [start](Self::start) on, and compares their
     /// keys without decoding them. The [position](Consumer::position) advances over the skipped
-    /// messages, so a consumer that resumes there does not scan them again. [`Start::Last`] and
-    /// [`ConsumerEvent::Lagged`] count all messages, including those with other keys.
+    /// messages, so a consumer that resumes there does not scan them again. Between matches, the
+    /// position can be 2 s old. [`Start::Last`] and [`ConsumerEvent::Lagged`] count all messages,
+    /// including those with other keys.
     ///
     /// # Examples
     /// ```no_run

@@ -6,10 +6,12 @@
 
 mod follower;
 mod protocol;
+mod scan;
 mod tracker;
 
 pub use self::follower::{EventFollower, FollowStep};
 pub use self::protocol::{EventReply, FilteredEvents, SelectedEvent};
+pub use self::scan::ScanReports;
 pub(crate) use self::tracker::{EventTracker, SyncPoint};
 pub use crate::common::events::{
     BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage, EventPosition,

@@ -9,7 +9,8 @@ use smalti_consensus::Index;
 use smalti_consensus::clients::OFFLINE_TIMEOUT;
 use smalti_consensus::clients::{FRAGMENT_LEN, GatewayRefusal, IDLE_INTERVAL, KeyFilter};
 use smalti_consensus::events::{
-    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, SelectedEvent,
+    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, ScanReports,
+    SelectedEvent,
 };
 
 use super::server::{ClientProtocol, queue};
@@ -120,6 +121,13 @@ fn select(batches: &[EventBatch], filter: &KeyFilter) -> Option<FilteredEvents> 
     })
 }
 
+fn queue_scan(
+    sender: &mut LinkSender<ClientProtocol>,
+    report: Option<FilteredEvents>,
+) -> Result<(), LinkError> {
+    report.map_or(Ok(()), |it| queue(sender, &EventReply::Filtered(it)))
+}
+
 /// Sends events until this member cannot continue, and returns the reason. `charge` receives the
 /// number of buffered bytes.
 pub(super) async fn send_events(
@@ -143,6 +151,8 @@ pub(super) async fn send_events(
     // The commit index at the time of the last heartbeat.
     let mut committed = Index::ZERO;
     let share = store.budget.share();
+    let runtime = store.tasks.runtime();
+    let mut scan = ScanReports::new(runtime.now());
     loop {
         sender.flush().await?;
         charge(0);
@@ -152,13 +162,14 @@ pub(super) async fn send_events(
         if status.generation != started.generation || is_sealed(groups, &store, group) {
             return Ok(GatewayRefusal::Unavailable);
         }
+        let now = runtime.now();
         match read {
             EventRead::Events(batches) => {
                 charge(batches.iter().map(|batch| batch.bytes.len()).sum());
                 if let Some(filter) = filter {
                     for events in fragments(&batches).filter_map(|it| select(it, filter)) {
                         next = events.end.next;
-                        queue(sender, &EventReply::Filtered(events))?;
+                        queue_scan(sender, scan.push(now, events))?;
                     }
                     drop(batches);
                     // Flow control does not interrupt a scan that selects little, which would delay
@@ -173,12 +184,14 @@ pub(super) async fn send_events(
             }
             EventRead::Trimmed(first) => {
                 next = first;
+                queue_scan(sender, scan.flush(now))?;
                 queue(sender, &EventReply::Trimmed(status.lineage.position(first)))?;
             }
             EventRead::Damaged(_) => return Ok(GatewayRefusal::Damaged),
             EventRead::Failed | EventRead::Stopped => return Ok(GatewayRefusal::Unavailable),
             EventRead::End if !is_live && view.borrow().is_current => {
                 is_live = true;
+                queue_scan(sender, scan.flush(now))?;
                 queue(sender, &EventReply::Live)?;
             }
             EventRead::End => {
@@ -193,8 +206,15 @@ pub(super) async fn send_events(
                 // A partitioned member would otherwise keep its readers waiting while the other
                 // members commit further events.
                 if was_current || mutant!(groups.default_config(), StaleSourceRetained) {
-                    let changed = store.tasks.timeout(IDLE_INTERVAL, "new events", changed);
+                    let wait = scan
+                        .poll_timeout()
+                        .map_or(IDLE_INTERVAL, |at| at.since(now));
+                    let changed = store.tasks.timeout(wait, "new events", changed);
                     if changed.await.is_some() {
+                        continue;
+                    }
+                    if let Some(events) = scan.flush(runtime.now()) {
+                        queue(sender, &EventReply::Filtered(events))?;
                         continue;
                     }
                     // A member that is slow to apply must not claim that there are no events.

@@ -4,9 +4,10 @@ use std::cell::Cell;
 
 use futures_util::future::try_join_all;
 use smalti_core::logs::{Log, OutputConsumerBuilder};
+use smalti_core::streams::Start;
 use smalti_core::{Consumer, Error, ErrorKind, select};
 use smalti_sim::faults::LinkFaults;
-use smalti_sim::sleep;
+use smalti_sim::{sleep, timeout};
 
 use super::cluster::{LOG, OUTSIDER, run};
 use super::{SECOND, in_memory, receive, soon, until};
@@ -72,6 +73,33 @@ fn consumers_and_clients_have_separate_limits() {
         connect().await?.append(0).await?;
         receive(&mut consumer, 0..1).await;
         assert_eq!(log.offsets().await?, 0..1);
+        Ok(())
+    });
+}
+
+#[test]
+fn messages_of_other_keys_cause_little_traffic_and_still_advance_the_position() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        let consume = || cluster.consumer(in_memory()).with_key("rare").build();
+        let mut consumers = (0..10).map(|_| consume()).collect::<Result<Vec<_>, _>>()?;
+        until(|| consumers.iter().all(Consumer::is_online)).await;
+        let before = cluster.control().bytes_sent("a");
+        for offset in 0..100 {
+            log.append(offset).await?;
+            sleep(SECOND / 30).await;
+        }
+        let sent = cluster.control().bytes_sent("a") - before;
+        assert!(sent < 20_000, "the member has sent {sent} bytes");
+
+        let consumer = &mut consumers[0];
+        assert_eq!(timeout(2 * SECOND, consumer.recv()).await, None);
+        let start = Start::After(consumer.position());
+        let mut resumed = cluster.consumer(in_memory()).start(start).build()?;
+        log.append(100).await?;
+        log.with_key("rare").append(101).await?;
+        assert_eq!(timeout(SECOND / 5, consumer.recv()).await, Some(Some(101)));
+        receive(&mut resumed, 100..102).await;
         Ok(())
     });
 }
