@@ -19,7 +19,7 @@ use smalti_base::wire::{
     append_frame, decode, encode,
 };
 use smalti_consensus as consensus;
-use smalti_consensus::clients::{ClientRequest, KeyFilter, Service};
+use smalti_consensus::clients::{ClientOpening, ClientRequest, KeyFilter, LinkNumber, Service};
 use smalti_consensus::events::{
     EventBatch, EventFollower, EventPosition, EventReply, EventStart, FollowStep,
 };
@@ -230,7 +230,7 @@ fn envelope(input: &[u8]) {
 
 fn event_request(input: &[u8]) {
     round_trip::<KeyFilter>(input);
-    let transcode = |bytes: &[u8]| encode(&decode::<ClientRequest>(bytes).ok()?).ok();
+    let transcode = |bytes: &[u8]| encode(&decode::<ClientOpening>(bytes).ok()?).ok();
     if let Some(encoded) = transcode(input) {
         assert_eq!(transcode(&encoded).as_ref(), Some(&encoded));
     }
@@ -501,7 +501,7 @@ pub fn seeds() -> Vec<Seed> {
     seeds
 }
 
-fn event_messages() -> (ClientRequest, Vec<EventReply>) {
+fn event_messages() -> (ClientOpening, Vec<EventReply>) {
     let at = |next| EventPosition {
         next,
         ..EventPosition::default()
@@ -517,6 +517,7 @@ fn event_messages() -> (ClientRequest, Vec<EventReply>) {
         proof: OperatorProof::new(&session, &OperatorKeys::default()),
         service: Service::Events(EventStart::At(at(3)), None),
     };
+    let request = ClientOpening::Request(LinkNumber(0), Box::new(request));
     let replies = vec![
         EventReply::Started(at(3)),
         EventReply::Trimmed(at(7)),

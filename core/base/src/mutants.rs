@@ -413,6 +413,8 @@ mutants! {
         "while an older member exists, a gateway forwards only commands that it decodes completely",
     WatchProgressIgnored:
         "an idle watch continues at the next gateway from the last reported version",
+    MovedWatchProgresses: "progress does not advance a watch whose changes are on another stream",
+    ForeignStreamJoinsLink: "a client accepts streams only on the connection of the proof",
     DigestNotCompared: "catalog entries with equal versions are ordered by their digests",
     RunNotCompared: "an entry of a later run replaces all entries of an earlier run",
     OtherNetworkAccepted: "a catalog accepts no entry of another network",

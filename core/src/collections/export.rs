@@ -12,8 +12,7 @@ use smalti_collections::remote::{
     VERSION_CHANGES_MAX, first_elements, next_rows, size_of_row,
 };
 use smalti_collections::{Collection, Row, WatchId, WatchItem, WatcherId, WatcherKind};
-use smalti_consensus::clients::MESSAGE_LEN_MAX;
-use smalti_consensus::clients::WindowGrowth;
+use smalti_consensus::clients::{FRAGMENT_LEN, MESSAGE_LEN_MAX};
 use smalti_consensus::{Version, VersionLimit};
 
 use super::member::MemberShared;
@@ -97,6 +96,8 @@ impl ClientService for CollectionService {
 
     fn read_now(&self, query: &[u8]) -> Result<Option<ReadAnswer>, ServiceError> {
         let answer = self.short_answer(&wire::decode(query)?)?;
+        let answer = answer
+            .filter(|(reply, _)| wire::encoded_len(reply).is_ok_and(|len| len <= FRAGMENT_LEN));
         Ok(answer.map(|(reply, version)| ReadAnswer {
             version,
             parts: vec![encode(&reply)],
@@ -105,14 +106,6 @@ impl ClientService for CollectionService {
 
     fn grants_leases(&self) -> bool {
         self.types.has_leases()
-    }
-
-    fn window_growth(&self) -> WindowGrowth {
-        if self.grants_leases() {
-            WindowGrowth::UntilCommand
-        } else {
-            WindowGrowth::Adaptive
-        }
     }
 
     fn watches(&self) -> Option<Box<dyn ClientWatches>> {
@@ -165,7 +158,7 @@ impl CollectionService {
             with_values,
         }) = query
         {
-            let _turn = read.turn().await;
+            read.turn().await;
             let (contents, version) = self.shared()?.snapshot.current();
             let mut changes = first_elements(&contents, self.types.keys(&keys)?, limit).peekable();
             while changes.peek().is_some() {

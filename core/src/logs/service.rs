@@ -8,7 +8,6 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{self, bounded_list};
 use smalti_collections::log::{BATCH_MAX, Claimant, LogChore, QUEUES_MAX, Queue, QueueName};
 use smalti_consensus::VersionLimit;
-use smalti_consensus::clients::WindowGrowth;
 
 use super::admin::ExportedLog;
 use super::fetch::{FetchError, MessageFetcher};
@@ -89,11 +88,6 @@ impl ClientService for LogService {
         Ok(())
     }
 
-    /// The workers of consumer groups have sessions with a TTL.
-    fn window_growth(&self) -> WindowGrowth {
-        WindowGrowth::UntilCommand
-    }
-
     fn read<'a>(
         &'a self,
         query: &'a [u8],
@@ -125,9 +119,13 @@ impl LogService {
                 let status = log.store.status();
                 read.send(|| status.first..status.lineage.end()).await
             }
-            LogQuery::Stats => read.send(|| log.stats()).await,
+            LogQuery::Stats => {
+                read.turn().await;
+                read.send(|| log.stats()).await
+            }
             LogQuery::NextSequence(name) => read.send(|| state().next_sequence(&name)).await,
             LogQuery::Producers => {
+                read.turn().await;
                 let owned = |(name, next): (&str, u64)| (name.to_owned(), next);
                 read.send(|| Vec::from_iter(state().producers().map(owned)))
                     .await
@@ -138,7 +136,7 @@ impl LogService {
             }
             LogQuery::BlockingKey(name) => read.send(|| state().blocking_key(&name)).await,
             LogQuery::DeadLetters(name) => {
-                let _turn = read.turn().await;
+                read.turn().await;
                 let Some(letters) = state().dead_letters(&name) else {
                     return Ok(());
                 };
@@ -161,7 +159,7 @@ impl LogService {
         offsets: &[FixedOffset],
         read: &mut ReadContext<'_>,
     ) -> Result<(), ServiceError> {
-        let _turn = read.turn().await;
+        read.turn().await;
         let offsets = Vec::from_iter(offsets.iter().copied().map(u64::from_le_bytes));
         let mut fetcher = {
             let mut idle = self.fetchers.lock().ignore_poison();
@@ -192,7 +190,7 @@ impl LogService {
         &self,
         claimant: Claimant,
         queues: &BTreeMap<QueueName, u32>,
-        read: &ReadContext<'_>,
+        read: &mut ReadContext<'_>,
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
         loop {

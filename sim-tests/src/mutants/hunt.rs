@@ -253,6 +253,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::CancelledUpdateSubmitted
         | Mutant::LossyCommandForwarded
         | Mutant::WatchProgressIgnored
+        | Mutant::MovedWatchProgresses
+        | Mutant::ForeignStreamJoinsLink
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.
         | Mutant::DifferencesIgnored

@@ -10,7 +10,6 @@ use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
 use super::selection::SelectionInput;
-use super::window::REPORT_LEN;
 use crate::replica::{Applied, SessionClient};
 use crate::{
     CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
@@ -61,7 +60,6 @@ pub enum ReadFailure {
 struct ClientRead {
     mode: ReadMode,
     query: Bytes,
-    parts: Vec<Bytes>,
     progress_at: Instant,
 }
 
@@ -82,9 +80,8 @@ struct PendingWatch {
     keys: Bytes,
     since: Option<Version>,
     target: Option<Version>,
-    /// The position among the watches of the current stream, once the watch has been sent.
+    /// The position among the watches of the current link, while its progress applies to the watch.
     number: Option<u64>,
-    parts: Vec<Bytes>,
 }
 
 impl PendingWatch {
@@ -95,6 +92,14 @@ impl PendingWatch {
         let since = self.since;
         ClientMessage::Watch { id, keys, since }
     }
+}
+
+/// The received beginning of a result.
+#[derive(Debug, Default)]
+struct PartialResult {
+    parts: Vec<Bytes>,
+    /// The beginning of the next part.
+    fragments: Vec<u8>,
 }
 
 /// The commands and the reads of one client of one group.
@@ -110,6 +115,9 @@ pub struct ClientMachine {
     opening: u64,
     may_write: bool,
     seen: Option<Version>,
+    /// The last version of a result from another generation than that of `status`. Results have
+    /// their own streams, so they can overtake the status of a new generation.
+    early: Option<Version>,
     /// The status of the current gateway, once it has served this client.
     status: Option<GatewayStatus>,
     /// The calls that were cancelled because a gateway cannot decode them, with the reason.
@@ -130,13 +138,14 @@ pub struct ClientMachine {
     return_at: Instant,
     /// The term in which this client has last tried to move to the leader.
     followed: Option<Term>,
-    /// The beginning of the next part.
-    fragments: Vec<u8>,
-    /// The number of received bytes of results that the gateway does not know of yet.
-    unreported: usize,
+    partial: BTreeMap<u64, PartialResult>,
+    /// The received bytes of incomplete messages with results, at the gateway's last heartbeat.
+    incomplete: usize,
     check_at: Instant,
     answers: VecDeque<(u64, Result<ReadAnswer, ReadFailure>)>,
     reached: VecDeque<(u64, Version)>,
+    attaching: Option<ClientMessage>,
+    /// The unsent messages about reads and watches.
     messages: Vec<ClientMessage>,
 }
 
@@ -152,6 +161,7 @@ impl ClientMachine {
             opening: random,
             may_write: true,
             seen: None,
+            early: None,
             status: None,
             invalid: BTreeMap::new(),
             reads: BTreeMap::new(),
@@ -164,11 +174,12 @@ impl ClientMachine {
             return_interval: RETURN_INTERVAL_MIN * (1_000 + random as u32 % 2_000) / 1_000,
             return_at: Instant::ZERO,
             followed: None,
-            fragments: Vec::new(),
-            unreported: 0,
+            partial: BTreeMap::new(),
+            incomplete: 0,
             check_at: Instant::ZERO,
             answers: VecDeque::new(),
             reached: VecDeque::new(),
+            attaching: None,
             messages: Vec::new(),
         }
     }
@@ -199,7 +210,7 @@ impl ClientMachine {
         let (leader, term) = leader.unzip();
         let is_due = now >= self.return_at || (term.is_some() && term != self.followed);
         // A result that has arrived in part would start again at the next gateway.
-        if !is_due || self.has_partial_result() {
+        if !is_due || !self.partial.is_empty() {
             return None;
         }
         self.return_at = now + self.return_interval;
@@ -207,10 +218,6 @@ impl ClientMachine {
         Some(leader.map_or(SelectionInput::PreferFirstChoice, |leader| {
             SelectionInput::Prefer(leader.peer)
         }))
-    }
-
-    fn has_partial_result(&self) -> bool {
-        !self.fragments.is_empty() || self.reads.values().any(|read| !read.parts.is_empty())
     }
 
     /// Returns whether the gateway still sends, but does not receive or answer requests.
@@ -257,8 +264,9 @@ impl ClientMachine {
     pub fn detach(&mut self, now: Instant) {
         self.status = None;
         self.messages.clear();
-        self.fragments = Vec::new();
-        self.unreported = 0;
+        self.attaching = None;
+        self.partial.clear();
+        self.incomplete = 0;
         self.watch_count = 0;
         self.unheard = 0;
         let progress = self
@@ -266,7 +274,6 @@ impl ClientMachine {
             .take()
             .filter(|_| !mutant!(self.config, WatchProgressIgnored));
         for watch in self.watches.values_mut() {
-            watch.parts.clear();
             if let Some((number, (count, version))) = watch.number.take().zip(progress)
                 && number <= count
                 && watch.since.is_none_or(|since| {
@@ -287,7 +294,7 @@ impl ClientMachine {
         self.return_at = now + self.return_interval;
         let seen = self.seen;
         let session = self.session.session();
-        self.messages.push(ClientMessage::Attach { seen, session });
+        self.attaching = Some(ClientMessage::Attach { seen, session });
     }
 
     /// Submits commands, with call ids starting at `first`.
@@ -320,7 +327,6 @@ impl ClientMachine {
         let read = ClientRead {
             mode,
             query,
-            parts: Vec::new(),
             progress_at: now,
         };
         self.messages.extend(self.status.map(|_| read.request(id)));
@@ -335,7 +341,6 @@ impl ClientMachine {
             since,
             target: None,
             number: None,
-            parts: Vec::new(),
         };
         let request = self
             .status
@@ -355,8 +360,29 @@ impl ClientMachine {
 
     /// Removes a read or a watch, and returns the parts of its result.
     fn end_read(&mut self, id: u64) -> Option<Vec<Bytes>> {
-        let read = self.reads.remove(&id).map(|read| read.parts);
-        read.or_else(|| Some(self.watches.remove(&id)?.parts))
+        let is_pending = self.reads.remove(&id).is_some() || self.watches.remove(&id).is_some();
+        is_pending.then(|| self.partial.remove(&id).unwrap_or_default().parts)
+    }
+
+    fn partial_result(&mut self, id: u64) -> Option<&mut PartialResult> {
+        let is_pending = self.reads.contains_key(&id) || self.watches.contains_key(&id);
+        is_pending.then(|| self.partial.entry(id).or_default())
+    }
+
+    /// Records the number of received bytes of incomplete messages with results. The driver calls
+    /// this before each heartbeat, which overtakes those messages on a slow path.
+    pub fn record_incomplete(&mut self, now: Instant, len: usize) {
+        if std::mem::replace(&mut self.incomplete, len) != len {
+            self.record_transfer(now);
+        }
+    }
+
+    /// Reads may wait for the stream of a result that is arriving, so the gateway has not failed.
+    fn record_transfer(&mut self, now: Instant) {
+        self.unheard = 0;
+        for read in self.reads.values_mut() {
+            read.progress_at = now;
+        }
     }
 
     /// Ends a read or a watch without an answer.
@@ -375,7 +401,9 @@ impl ClientMachine {
                 self.reads.contains_key(id)
             }
             GatewayMessage::Idle { has_received } => *has_received,
-            GatewayMessage::Progress(..) | GatewayMessage::Reached(..) => false,
+            GatewayMessage::Progress(..)
+            | GatewayMessage::Reached(..)
+            | GatewayMessage::Moved(_) => false,
             _ => true,
         };
         if is_answer {
@@ -421,34 +449,38 @@ impl ClientMachine {
                     self.session.detect_loss(Index::ZERO);
                 }
             }
-            (GatewayMessage::Fragment(bytes), _) => {
-                self.unreported += bytes.len();
-                if self.fragments.len() < MESSAGE_LEN_MAX {
-                    self.fragments.extend_from_slice(&bytes);
+            (GatewayMessage::Fragment(id, bytes), _) => {
+                if let Some(PartialResult { fragments, .. }) = self.partial_result(id)
+                    && fragments.len() < MESSAGE_LEN_MAX
+                {
+                    fragments.extend_from_slice(&bytes);
                 }
-                // The other reads wait for this part, so the gateway has not failed them.
-                self.reads
-                    .values_mut()
-                    .for_each(|read| read.progress_at = now);
+                self.record_transfer(now);
             }
             (GatewayMessage::Part(id, mut part), _) => {
-                self.unreported += part.len();
-                if !self.fragments.is_empty() {
-                    self.fragments.extend_from_slice(&part);
-                    part = std::mem::take(&mut self.fragments).into();
+                if let Some(PartialResult { parts, fragments }) = self.partial_result(id) {
+                    if !fragments.is_empty() {
+                        fragments.extend_from_slice(&part);
+                        part = std::mem::take(fragments).into();
+                    }
+                    parts.push(part);
                 }
                 if let Some(read) = self.reads.get_mut(&id) {
-                    read.parts.push(part);
                     read.progress_at = now;
-                } else if let Some(watch) = self.watches.get_mut(&id) {
-                    watch.parts.push(part);
                 }
             }
-            (GatewayMessage::Answered(id, result), Some(status)) => {
-                if let Ok(Some(version)) = result
-                    && version.generation == status.generation
+            // Safety: later progress can overtake the changes. If the gateway then failed, the
+            // watch would continue after changes that it has never received.
+            (GatewayMessage::Moved(id), _) => {
+                if let Some(watch) = self.watches.get_mut(&id)
+                    && !mutant!(self.config, MovedWatchProgresses)
                 {
-                    self.see(version.index);
+                    watch.number = None;
+                }
+            }
+            (GatewayMessage::Answered(id, result), _) => {
+                if let Ok(Some(version)) = result {
+                    self.see_result(version);
                 }
                 if let Some(parts) = self.end_read(id) {
                     let answer = result.map(|version| ReadAnswer { version, parts });
@@ -457,10 +489,8 @@ impl ClientMachine {
                 }
             }
             (GatewayMessage::Progress(count, version), _) => self.progress = Some((count, version)),
-            (GatewayMessage::Reached(id, version), Some(status)) => {
-                if version.generation == status.generation {
-                    self.see(version.index);
-                }
+            (GatewayMessage::Reached(id, version), _) => {
+                self.see_result(version);
                 self.reach(id, version);
             }
             (GatewayMessage::Idle { .. }, _) => {
@@ -501,10 +531,24 @@ impl ClientMachine {
         }
     }
 
+    fn see_result(&mut self, version: Version) {
+        let is_same = |it: &Version| it.generation == version.generation;
+        if self.seen.as_ref().is_some_and(is_same) {
+            self.see(version.index);
+        } else if self
+            .early
+            .filter(is_same)
+            .is_none_or(|it| it.index < version.index)
+        {
+            self.early = Some(version);
+        }
+    }
+
     fn set_status(&mut self, status: GatewayStatus) {
         let generation = status.generation;
-        let index = Index::ZERO;
         if self.seen.is_none_or(|seen| seen.generation != generation) {
+            let early = self.early.take().filter(|it| it.generation == generation);
+            let index = early.map_or(Index::ZERO, |it| it.index);
             self.seen = Some(Version { generation, index });
             self.followed = None;
             // Safety: the new generation may include the sent commands, but has no record of them.
@@ -515,8 +559,7 @@ impl ClientMachine {
             }
         }
         if self.status.replace(status).is_none() {
-            for (id, read) in &mut self.reads {
-                read.parts.clear();
+            for (id, read) in &self.reads {
                 self.messages.push(read.request(*id));
             }
             for (id, watch) in &mut self.watches {
@@ -528,8 +571,8 @@ impl ClientMachine {
         }
     }
 
-    /// Returns the messages for the gateway, and fails the reads that have timed out.
-    pub fn poll_messages(&mut self, now: Instant) -> Vec<ClientMessage> {
+    /// Returns the messages about reads and watches, and fails the reads that have timed out.
+    pub fn poll_reads(&mut self, now: Instant) -> Vec<ClientMessage> {
         self.was_used |= self.is_in_use();
         if now >= self.check_at {
             self.check_at = now + READ_CHECK_INTERVAL;
@@ -542,6 +585,11 @@ impl ClientMachine {
                 self.answers.push_back((id, Err(ReadFailure::TimedOut)));
             }
         }
+        std::mem::take(&mut self.messages)
+    }
+
+    /// Returns the messages about the session and its commands.
+    pub fn poll_commands(&mut self, now: Instant) -> Vec<ClientMessage> {
         if self.status.is_some_and(|status| status.lacks_voters) {
             self.session.withdraw();
         }
@@ -550,21 +598,17 @@ impl ClientMachine {
         let leader = self.status.and_then(|it| it.leader).filter(|_| writes);
         let (leader, term) = leader.unzip();
         let outgoing = self.session.outgoing(now, leader, term.unwrap_or_default());
-        let messages = &mut self.messages;
-        if self.unreported >= REPORT_LEN {
-            messages.push(ClientMessage::Received(std::mem::take(
-                &mut self.unreported,
-            )));
-        }
+        let mut messages = Vec::from_iter(self.attaching.take());
         if outgoing.open {
             messages.push(ClientMessage::Open(self.opening));
         }
         messages.extend(outgoing.batches.into_iter().map(ClientMessage::Submit));
         messages.extend(outgoing.probe.map(ClientMessage::Probe));
-        std::mem::take(messages)
+        messages
     }
 
-    /// Returns when [`poll_messages`](Self::poll_messages) must be called again.
+    /// Returns when [`poll_reads`](Self::poll_reads) and [`poll_commands`](Self::poll_commands)
+    /// must be called again.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let reads = (!self.reads.is_empty()).then_some(self.check_at);

@@ -2,6 +2,10 @@
 //!
 //! The node sends a [`ClientRequest`], and the member answers with a [`GatewayAccepted`] or a
 //! [`GatewayRefusal`]. The requested [`Service`] determines the further messages.
+//!
+//! A gateway then opens one stream for reads and [`RESULT_STREAMS`] for long results, so that
+//! commands, short reads and long results do not wait for each other. The streams form one *link*,
+//! and end together.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -26,8 +30,11 @@ pub const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// as two commands, because its priority and its value can be written separately.
 pub const MESSAGE_LEN_MAX: usize = 2 * COMMAND_LEN_MAX + (512 << 10);
 
-/// The maximum number of bytes of a result in one message.
+/// The maximum number of bytes of a result in one message. A larger result is *long*.
 pub const FRAGMENT_LEN: usize = 32 << 10;
+
+/// The number of streams for the long results of one client.
+pub const RESULT_STREAMS: usize = 4;
 
 /// The maximum number of concurrent reads of one client.
 pub(super) const READS_MAX: usize = 4_096;
@@ -45,7 +52,22 @@ pub const CONSUMERS_MAX: usize = 2_048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
 
+/// Identifies a link among those that one node has requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LinkNumber(pub u64);
+
 /// The first message of a stream.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ClientOpening {
+    /// A client requests a link. With a gateway, the stream then carries commands and reports.
+    Request(LinkNumber, Box<ClientRequest>),
+    /// A gateway opens the stream for the reads and watches of a link, and for their short results.
+    Reads(LinkNumber),
+    /// A gateway opens a stream for the long results of a link.
+    Results(LinkNumber),
+}
+
+/// The request for a link.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClientRequest {
     /// The group.
@@ -229,10 +251,34 @@ pub enum ClientMessage {
     Target(u64, Version),
     /// Cancels a read or a watch.
     Cancel(u64),
-    /// Reports that this many further bytes of results have arrived.
-    Received(usize),
-    /// Ends the client's session and the stream.
+    /// Ends the client's session and the link.
     Close,
+}
+
+/// One of the two streams on which a client sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientTraffic {
+    /// The stream of the request.
+    Commands,
+    /// The stream that starts with [`ClientOpening::Reads`].
+    Reads,
+}
+
+impl ClientMessage {
+    /// Returns the stream on which the message is sent.
+    #[must_use]
+    pub const fn traffic(&self) -> ClientTraffic {
+        match self {
+            Self::Attach { .. }
+            | Self::Open(_)
+            | Self::Submit(_)
+            | Self::Probe(_)
+            | Self::Close => ClientTraffic::Commands,
+            Self::Read { .. } | Self::Watch { .. } | Self::Target(..) | Self::Cancel(_) => {
+                ClientTraffic::Reads
+            }
+        }
+    }
 }
 
 /// The state of a group as its gateway sees it.
@@ -263,14 +309,14 @@ pub enum GatewayMessage {
     Invalid(SessionId, Sequence, DisplayText),
     /// The gateway has reported every command that has reached its log before this probe.
     Probed(u64),
-    /// The next bytes of a part that is longer than [`FRAGMENT_LEN`]. Parts are not interleaved.
-    Fragment(Bytes),
+    /// The next bytes of a read's part that is longer than [`FRAGMENT_LEN`].
+    Fragment(u64, Bytes),
     /// The next part of the result of a read, or the end of that part if fragments precede it.
     Part(u64, Bytes),
     /// Ends a read, with the version that it has seen or the reason why the query is invalid.
     Answered(u64, Result<Option<Version>, DisplayText>),
-    /// Of the stream's first watches up to this number, those without an answer have no change up
-    /// to this version.
+    /// Of the stream's first watches up to this number, those that were neither answered nor
+    /// [moved](Self::Moved) have no change up to this version.
     Progress(u64, Version),
     /// The gateway is healthy.
     Idle {
@@ -281,4 +327,6 @@ pub enum GatewayMessage {
     Refused(GatewayRefusal),
     /// A watch has no change up to this version, which includes its target. The watch continues.
     Reached(u64, Version),
+    /// A watch has changes, which are sent on a stream for long results.
+    Moved(u64),
 }

@@ -1,15 +1,14 @@
-//! A gateway's side of the stream of one client: its reads, its flow control and its health.
+//! A gateway's side of the link of one client: its reads, its queues and its health.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use smalti_base::time::{Duration, Instant};
 
 use super::protocol::{
-    ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL, MESSAGE_LEN_MAX,
-    READS_MAX, WATCHES_MAX,
+    ClientMessage, ClientTraffic, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL,
+    MESSAGE_LEN_MAX, READS_MAX, RESULT_STREAMS, WATCHES_MAX,
 };
-use super::window::{READ_WINDOW_MIN, ReadWindow, WindowGrowth};
 use crate::replica::Applied;
 use crate::{Index, Version};
 
@@ -41,7 +40,61 @@ pub struct GatewayHealth {
     pub committed: Index,
 }
 
-/// The gateway's state of one stream. Reads and watches share one range of ids.
+/// The state of the streams of a link.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StreamBacklog {
+    /// The bytes of reports and short results that the transport has not accepted.
+    pub unsent: usize,
+    /// The received bytes of incomplete messages.
+    pub incomplete: usize,
+    /// Whether a long result occupies a stream.
+    pub is_sending_long: bool,
+    /// The number of messages of long results that were sent so far.
+    pub long_messages: u64,
+}
+
+/// The unsent parts of one result. They are held back until the result is complete or long, because
+/// all of its messages must use the same stream.
+#[derive(Debug, Default)]
+pub struct ResultParts {
+    parts: VecDeque<Bytes>,
+    /// The total size of all parts so far in bytes.
+    len: usize,
+}
+
+impl ResultParts {
+    /// Adds the next part.
+    pub fn push(&mut self, part: Bytes) {
+        self.len += part.len();
+        self.parts.push_back(part);
+    }
+
+    /// Returns whether the result requires a stream for long results.
+    #[must_use]
+    pub const fn is_long(&self) -> bool {
+        self.len > FRAGMENT_LEN
+    }
+
+    /// Returns the next message, if the result belongs to the read `id`.
+    pub fn pop(&mut self, id: u64) -> Option<GatewayMessage> {
+        let rest = self.parts.front_mut()?;
+        if rest.len() > FRAGMENT_LEN {
+            return Some(GatewayMessage::Fragment(id, rest.split_to(FRAGMENT_LEN)));
+        }
+        Some(GatewayMessage::Part(id, self.parts.pop_front()?))
+    }
+}
+
+impl From<Vec<Bytes>> for ResultParts {
+    fn from(parts: Vec<Bytes>) -> Self {
+        Self {
+            len: parts.iter().map(Bytes::len).sum(),
+            parts: parts.into(),
+        }
+    }
+}
+
+/// The gateway's state of one link. Reads and watches share one range of ids.
 #[derive(Debug, Default)]
 pub struct ClientStream {
     /// The cost in bytes of each read and of each watch that has not been answered.
@@ -54,17 +107,20 @@ pub struct ClientStream {
     unconfirmed: Vec<(u64, Bytes)>,
     confirming: Option<Vec<(u64, Bytes)>>,
     runnable: VecDeque<(u64, Bytes)>,
-    /// The member's reports, which precede all results, and the size of their outputs.
+    /// The member's reports, and the size of their outputs.
     reports: VecDeque<GatewayMessage>,
     outputs_bytes: usize,
+    /// The messages for the stream of reads.
     results: VecDeque<GatewayMessage>,
-    window: ReadWindow,
+    /// The watches whose long answers are being sent, or wait for a stream.
+    moved: BTreeSet<u64>,
     check_at: Instant,
-    /// The applied index, the commit index and the unsent bytes at the last check.
-    checked: (Index, Index, usize),
+    /// The state of the member and of the streams at the last check.
+    checked: Option<GatewayHealth>,
+    backlog: StreamBacklog,
     /// The number of consecutive idle intervals in which the client has accepted no data.
     stalls: u32,
-    /// The size of the incomplete message at the last check, unless a message has followed.
+    /// The size of the incomplete messages at the last check, unless a message has followed.
     incomplete: Option<usize>,
 }
 
@@ -79,30 +135,34 @@ fn outputs_len(message: &GatewayMessage) -> usize {
 }
 
 impl ClientStream {
-    /// Creates the state of a stream that was accepted at `now`.
+    /// Creates the state of a link that was accepted at `now`.
     #[must_use]
-    pub fn new(now: Instant, growth: WindowGrowth) -> Self {
+    pub fn new(now: Instant) -> Self {
         Self {
             check_at: now + IDLE_INTERVAL,
-            window: ReadWindow::new(growth),
             ..Self::default()
         }
     }
 
-    /// Returns whether the driver may read the next message. A client whose commands have large
+    /// Returns whether the driver may read the next command. A client whose commands have large
     /// outputs must receive those before it submits more.
     #[must_use]
-    pub const fn accepts_messages(&self) -> bool {
+    pub const fn accepts_commands(&self) -> bool {
         self.outputs_bytes < OUTPUTS_BYTES_MAX
     }
 
     /// Records a message of the client. The driver then passes it on, unless it is a read.
     ///
     /// # Errors
-    /// Fails if the client exceeds a limit, or uses an id twice.
-    pub fn receive(&mut self, now: Instant, message: &ClientMessage) -> Result<(), &'static str> {
+    /// Fails if the client exceeds a limit, uses an id twice, or uses the wrong stream.
+    pub fn receive(
+        &mut self,
+        traffic: ClientTraffic,
+        message: &ClientMessage,
+    ) -> Result<(), &'static str> {
         self.incomplete = None;
         match message {
+            _ if message.traffic() != traffic => return Err("a message on the wrong stream"),
             ClientMessage::Read { id, .. } | ClientMessage::Watch { id, .. }
                 if self.is_pending(*id) =>
             {
@@ -140,17 +200,6 @@ impl ClientStream {
                 }
                 self.end(*id);
             }
-            ClientMessage::Received(bytes) => {
-                // A large window can take minutes to drain if the path has become slower.
-                let has_progressed = self.window.record_report(now, *bytes);
-                if has_progressed {
-                    self.stalls = 0;
-                }
-            }
-            ClientMessage::Attach {
-                session: Some(_), ..
-            }
-            | ClientMessage::Submit(_) => self.window.record_command(),
             _ => {}
         }
         Ok(())
@@ -160,7 +209,9 @@ impl ClientStream {
         self.reads.contains_key(&id) || self.watches.contains_key(&id)
     }
 
-    fn end(&mut self, id: u64) {
+    /// Forgets a read or a watch. The driver calls this before it sends the end of a long result.
+    pub fn end(&mut self, id: u64) {
+        self.moved.remove(&id);
         let cost = self.reads.remove(&id).or_else(|| self.watches.remove(&id));
         self.query_bytes -= cost.unwrap_or(0);
     }
@@ -182,11 +233,23 @@ impl ClientStream {
             .extend(reads.filter(|(id, _)| self.reads.contains_key(id)));
     }
 
-    /// Returns whether a further result can be sent now. The driver produces none otherwise, so
-    /// that a slow client retains neither results nor views.
+    /// Returns whether a further short result can be sent now. The driver produces none otherwise,
+    /// so that a slow client retains neither results nor views.
     #[must_use]
     pub fn has_room(&self, unsent: usize) -> bool {
-        self.results.is_empty() && !self.window.is_full() && unsent < READ_WINDOW_MIN
+        self.results.is_empty() && unsent < FRAGMENT_LEN
+    }
+
+    /// Returns whether the driver may produce the answer of a further watch, which could be long.
+    #[must_use]
+    pub fn accepts_changes(&self) -> bool {
+        self.moved.len() < RESULT_STREAMS
+    }
+
+    /// Records that the driver sends the answer of a watch on a stream for long results.
+    pub fn move_watch(&mut self, id: u64) {
+        self.moved.insert(id);
+        self.results.push_back(GatewayMessage::Moved(id));
     }
 
     /// Returns the id and the query of the next read to run.
@@ -194,7 +257,7 @@ impl ClientStream {
         self.runnable.pop_front()
     }
 
-    /// Queues a part or the end of a result.
+    /// Queues a part or the end of a short result.
     pub fn push_result(&mut self, message: GatewayMessage) {
         if let GatewayMessage::Answered(id, _) = message {
             self.end(id);
@@ -202,7 +265,7 @@ impl ClientStream {
         self.results.push_back(message);
     }
 
-    /// Reports that no watch without a queued answer has a change up to `version`.
+    /// Reports that no watch without a queued or moved answer has a change up to `version`.
     pub fn push_progress(&mut self, version: Version) {
         if !self.watches.is_empty() {
             self.results
@@ -228,38 +291,39 @@ impl ClientStream {
         self.reports.push_back(message);
     }
 
-    /// Returns the next message, unless the transport has enough `unsent` bytes.
-    pub fn poll_message(&mut self, now: Instant, unsent: usize) -> Option<GatewayMessage> {
+    /// Returns the next message for a stream, unless that stream has enough `unsent` bytes.
+    pub fn poll_message(
+        &mut self,
+        traffic: ClientTraffic,
+        unsent: usize,
+    ) -> Option<GatewayMessage> {
         // The client must not conclude that its messages are lost.
-        if !self.accepts_messages() {
+        if !self.accepts_commands() {
             self.incomplete = None;
         }
-        if unsent >= READ_WINDOW_MIN {
+        if unsent >= FRAGMENT_LEN {
             return None;
         }
-        if let Some(report) = self.reports.pop_front() {
-            self.outputs_bytes -= outputs_len(&report);
-            if matches!(report, GatewayMessage::Applied(_)) {
-                self.stalls = 0;
+        let message = match traffic {
+            ClientTraffic::Commands => {
+                let report = self.reports.pop_front()?;
+                self.outputs_bytes -= outputs_len(&report);
+                report
             }
-            return Some(report);
-        }
-        if let GatewayMessage::Part(_, rest) = self.results.front_mut()? {
-            if self.window.is_full() {
-                return None;
-            }
+            ClientTraffic::Reads => self.results.pop_front()?,
+        };
+        if matches!(
+            message,
+            GatewayMessage::Applied(_) | GatewayMessage::Part(..)
+        ) {
             self.stalls = 0;
-            self.window.record_sent(now, rest.len().min(FRAGMENT_LEN));
-            if rest.len() > FRAGMENT_LEN {
-                return Some(GatewayMessage::Fragment(rest.split_to(FRAGMENT_LEN)));
-            }
         }
-        self.results.pop_front()
+        Some(message)
     }
 
-    /// Records that the transport has accepted all messages.
+    /// Records that the transport has accepted all reports and short results.
     pub const fn flushed(&mut self) {
-        self.checked.2 = 0;
+        self.backlog.unsent = 0;
     }
 
     /// Returns when [`check`](Self::check) must be called.
@@ -268,29 +332,30 @@ impl ClientStream {
         self.check_at
     }
 
-    /// Checks the member and the client, and queues a heartbeat. `incomplete` is the number of
-    /// received bytes of the next message.
+    /// Checks the member and the client, and queues a heartbeat.
     ///
     /// # Errors
-    /// Returns the reason why the stream must end.
+    /// Returns the reason why the link must end.
     pub fn check(
         &mut self,
         now: Instant,
         health: GatewayHealth,
-        unsent: usize,
-        incomplete: usize,
+        backlog: StreamBacklog,
     ) -> Result<(), GatewayRefusal> {
-        let checked = (health.applied, health.committed, unsent);
-        let (applied, committed, before) = std::mem::replace(&mut self.checked, checked);
         // A member that cannot apply still answers the failure detector.
-        let is_stuck = health.applied == applied && applied < committed;
-        let is_stalled = (before > 0 && unsent >= before) || self.window.is_full();
+        let is_stuck = self.checked.replace(health).is_some_and(|before| {
+            health.applied == before.applied && before.applied < before.committed
+        });
+        let before = std::mem::replace(&mut self.backlog, backlog);
+        let is_blocked = before.unsent > 0 && backlog.unsent >= before.unsent;
+        let is_stalled = (is_blocked || backlog.is_sending_long)
+            && backlog.long_messages == before.long_messages;
         self.stalls = if is_stalled { self.stalls + 1 } else { 0 };
         health.refusal.map_or(Ok(()), Err)?;
         if is_stuck || self.stalls > STALLED_INTERVALS_MAX {
             return Err(GatewayRefusal::Unavailable);
         }
-        let has_received = self.incomplete.replace(incomplete) != Some(incomplete);
+        let has_received = self.incomplete.replace(backlog.incomplete) != Some(backlog.incomplete);
         self.push_report(now, GatewayMessage::Idle { has_received });
         self.check_at = now + IDLE_INTERVAL;
         Ok(())
@@ -299,7 +364,7 @@ impl ClientStream {
     /// Returns the number of bytes that count towards the client's budget.
     ///
     /// Outputs count only while the client does not read them. Their commands have been applied, so
-    /// ending the stream would lose them.
+    /// ending the link would lose them.
     #[must_use]
     pub fn cost(&self) -> usize {
         let is_unread = self.stalls > STALLED_INTERVALS_MAX / 6;

@@ -76,7 +76,7 @@ impl TestGateway {
     /// Exchanges messages with `client` until both sides are silent.
     fn serve(&mut self, log: &mut Vec<Entry>, client: &mut ClientMachine) {
         loop {
-            let replies = self.turn(log, client.poll_messages(NOW));
+            let replies = self.turn(log, client.poll_commands(NOW));
             if replies.is_empty() {
                 return;
             }
@@ -125,7 +125,7 @@ fn interrupted(config: &Config) -> (Vec<Entry>, ClientMachine) {
     gateway.serve(&mut log, &mut client);
     assert_eq!(next_position(&mut client), 0);
     execute(&mut client, 1);
-    gateway.turn(&mut log, client.poll_messages(NOW));
+    gateway.turn(&mut log, client.poll_commands(NOW));
     client.attach(NOW, true);
     (log, client)
 }
@@ -137,10 +137,10 @@ fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
     let mut gateway = TestGateway::new(config, true);
     // The leader drops the second command again, and the third one too.
     execute(&mut client, 2);
-    for reply in gateway.turn(&mut log, client.poll_messages(NOW)) {
+    for reply in gateway.turn(&mut log, client.poll_commands(NOW)) {
         client.receive(NOW, reply);
     }
-    assert_eq!(client.poll_messages(NOW).len(), 2);
+    assert_eq!(client.poll_commands(NOW).len(), 2);
     gateway.status.lacks_voters = true;
     client.receive(NOW, GatewayMessage::Status(gateway.status));
     gateway.serve(&mut log, &mut client);
@@ -229,7 +229,7 @@ fn assert_commands_end_with_generation(config: Config) {
     let entries = log.len();
     let mut next = TestGateway::new(config, true);
     next.status.generation = Generation(Digest::from_bytes([2; 32]));
-    let status = next.turn(&mut log, client.poll_messages(NOW));
+    let status = next.turn(&mut log, client.poll_commands(NOW));
     status
         .into_iter()
         .for_each(|reply| client.receive(NOW, reply));
@@ -314,6 +314,96 @@ fn an_evicted_client_reports_an_unknown_outcome_and_opens_another_session() {
     assert_clients_evict_only_clients(Config::default());
 }
 
+/// Returns a client that a gateway serves, and the status of that gateway.
+fn served(config: &Config) -> (ClientMachine, GatewayStatus) {
+    let status = TestGateway::new(config, true).status;
+    let mut client = ClientMachine::new(config.clone(), CLIENT, Duration::from_secs(30), 7);
+    client.attach(NOW, true);
+    client.receive(NOW, GatewayMessage::Status(status));
+    (client, status)
+}
+
+fn assert_moved_changes_are_requested_again(config: Config) {
+    let (mut client, status) = served(&{ config });
+    let at = |index| Version {
+        generation: status.generation,
+        index: Index(index),
+    };
+    for id in 0..2 {
+        client.watch(id, bytes::Bytes::new(), Some(at(1)));
+    }
+    client.receive(NOW, GatewayMessage::Moved(0));
+    client.receive(NOW, GatewayMessage::Progress(2, at(9)));
+    client.attach(NOW, true);
+    client.receive(NOW, GatewayMessage::Status(status));
+    let watch = |id, index| ClientMessage::Watch {
+        id,
+        keys: bytes::Bytes::new(),
+        since: Some(at(index)),
+    };
+    assert_eq!(
+        client.poll_reads(NOW),
+        [watch(0, 1), watch(1, 9)],
+        "a watch skips no changes"
+    );
+}
+
+#[test]
+fn progress_that_overtakes_the_changes_of_a_watch_does_not_skip_them() {
+    assert_moved_changes_are_requested_again(Config::default());
+}
+
+#[test]
+fn a_result_that_overtakes_the_status_of_its_generation_counts_as_seen() {
+    let (mut client, mut status) = served(&Config::default());
+    status.generation = Generation(Digest::from_bytes([2; 32]));
+    let version = Some(Version {
+        generation: status.generation,
+        index: Index(9),
+    });
+    client.read(NOW, 0, ReadMode::Weak, bytes::Bytes::new());
+    client.receive(NOW, GatewayMessage::Answered(0, Ok(version)));
+    client.receive(NOW, GatewayMessage::Status(status));
+    assert_eq!(client.seen(), version);
+}
+
+#[test]
+fn heartbeats_that_overtake_a_result_do_not_end_the_use_of_a_gateway() {
+    let (mut client, _) = served(&Config::default());
+    client.read(NOW, 0, ReadMode::Weak, bytes::Bytes::new());
+    for (incomplete, is_unheard) in [(100, false), (200, false), (300, false), (300, true)] {
+        client.record_incomplete(NOW, incomplete);
+        client.receive(
+            NOW,
+            GatewayMessage::Idle {
+                has_received: false,
+            },
+        );
+        assert_eq!(client.is_unheard(), is_unheard);
+    }
+}
+
+#[test]
+fn a_gateway_ends_a_link_whose_long_results_are_not_read() {
+    let health = GatewayHealth {
+        refusal: None,
+        applied: Index::ZERO,
+        committed: Index::ZERO,
+    };
+    for step in [0, 1] {
+        let mut stream = ClientStream::new(NOW);
+        let is_served = (0..40).all(|count| {
+            let backlog = StreamBacklog {
+                is_sending_long: true,
+                long_messages: count * step,
+                ..StreamBacklog::default()
+            };
+            stream.check(NOW, health, backlog).is_ok()
+        });
+        assert_eq!(is_served, step > 0);
+    }
+}
+
 #[test]
 fn the_tests_detect_the_mutants() {
     assert_noticed(
@@ -337,6 +427,11 @@ fn the_tests_detect_the_mutants() {
                 Mutant::ReadOnlyClientWrites,
                 assert_only_the_owner_submits,
                 "a read-only client cannot write",
+            ),
+            (
+                Mutant::MovedWatchProgresses,
+                assert_moved_changes_are_requested_again,
+                "a watch skips no changes",
             ),
             (
                 Mutant::ClientEvictsMember,

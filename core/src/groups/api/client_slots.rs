@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use smalti_base::error::{Error, ErrorKind};
-use smalti_consensus::clients::{CLIENTS_MAX, CONSUMERS_MAX};
+use smalti_consensus::clients::{CLIENTS_MAX, CONSUMERS_MAX, RESULT_STREAMS};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::runtime::limits::STREAMS_MAX;
 
 // All of them can use the same member, and therefore one connection. At the limit of its streams,
-// that member would appear to be unreachable. The remaining streams serve short requests.
-const _: () = assert!(CONSUMERS_MAX + CLIENTS_MAX < STREAMS_MAX as usize);
+// that member would appear to be unreachable. A node opens one stream for each of its clients, and
+// the others for each client of its peer. The remaining streams serve short requests.
+const _: () = assert!(CONSUMERS_MAX + CLIENTS_MAX * (2 + RESULT_STREAMS) < STREAMS_MAX as usize);
 
 /// Counts the clients and the consumers separately, so that neither can lock out the other.
 pub(in crate::groups) struct ClientSlots {

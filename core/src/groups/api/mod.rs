@@ -11,6 +11,7 @@
 //! | `membership` | The state that the handles of a group share with its worker |
 //! | `commands`, `pending`, `backlog` | Commands, from submission to result |
 //! | `service` | The checks and the reads that a gateway performs for its clients |
+//! | `client_slots`, `client_links` | The limits and the requested links of the node's clients |
 //! | `conditions` | Futures that wait for the status |
 //! | `admin`, `backups`, `credentials` | The operations of administrators |
 //! | `readiness` | The readiness of the node, and the redundancy of its groups |
@@ -19,6 +20,7 @@ pub(super) mod admin;
 pub(super) mod backlog;
 mod backups;
 pub(super) mod builder;
+pub(super) mod client_links;
 mod client_slots;
 pub(super) mod commands;
 pub(super) mod conditions;

@@ -19,6 +19,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::COMMAND_TIMEOUT;
+use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
 use super::commands::CommandQueue;
 use super::membership::LocalMember;
@@ -73,6 +74,7 @@ pub(in crate::groups) struct GroupsShared {
     /// The watches of all clients, because a gateway has one budget for each peer.
     pub(in crate::groups) watch_slots: Arc<Semaphore>,
     pub(in crate::groups) client_slots: ClientSlots,
+    pub(in crate::groups) requested_links: RequestedLinks,
     pub(in crate::groups) local: PeerId,
     pub(in crate::groups) secret_key: SecretKey,
     /// The node's name, which identifies a process across restarts with a new key.
@@ -183,6 +185,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         clients: tasks.child(),
         watch_slots: Arc::new(Semaphore::new(smalti_consensus::clients::WATCHES_MAX)),
         client_slots: ClientSlots::default(),
+        requested_links: RequestedLinks::default(),
         local: setup.secret_key.peer_id(),
         secret_key: setup.secret_key,
         name: setup.name,

@@ -1,16 +1,14 @@
 //! The checks and the reads that a gateway performs for its clients.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::{value, wire};
-use smalti_consensus::clients::{GatewayMessage, MESSAGE_LEN_MAX, ReadAnswer, WindowGrowth};
+use smalti_consensus::clients::{MESSAGE_LEN_MAX, ReadAnswer};
 use smalti_consensus::{Version, VersionLimit};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::commands::CommandQueue;
 use super::registry::Groups;
@@ -21,15 +19,6 @@ use crate::runtime::BoxFuture;
 
 /// The maximum size of one part of a result in bytes, which leaves room for its header.
 const PART_LEN_MAX: usize = MESSAGE_LEN_MAX - 64;
-
-/// The number of messages that the reads of one client can queue.
-const QUEUED_RESULTS_MAX: usize = 64;
-
-/// The size in bytes above which a part is large. Only one large part is queued at a time.
-const SMALL_PART_LEN_MAX: usize = 4 << 10;
-
-/// The number of reads of one client that can hold a view or a large result at the same time.
-const LONG_READS_MAX: usize = 4;
 
 /// The version that a read has seen, if it matters for later reads.
 pub(crate) type ServiceResult = Result<Option<Version>, ServiceError>;
@@ -47,11 +36,6 @@ pub(crate) trait ClientService: Send + Sync + 'static {
     /// Returns whether the group is a set of leases.
     fn grants_leases(&self) -> bool {
         false
-    }
-
-    /// Returns whether large results may fill the path to a client.
-    fn window_growth(&self) -> WindowGrowth {
-        WindowGrowth::Adaptive
     }
 
     /// Returns the watches for one stream, or `None` if the group has none.
@@ -121,39 +105,20 @@ impl From<wire::WireDecodeError> for ServiceError {
 }
 
 /// The destination of the parts of a result.
-pub(in crate::groups) enum ReadOutput {
+pub(in crate::groups) enum ReadOutput<'a> {
     /// A handle of the member has made the read.
     Local(Vec<Bytes>),
-    /// The id of a client's read, and the queue of its stream.
-    Remote(u64, ResultSender),
+    /// A client has made the read.
+    Remote(&'a mut dyn RemoteOutput),
 }
 
-/// A message of a read. A large part holds the permit to encode, until the stream takes the part.
-pub(in crate::groups) type QueuedResult = (GatewayMessage, Option<OwnedSemaphorePermit>);
+/// The path from one read to its client.
+pub(in crate::groups) trait RemoteOutput: Send {
+    /// See [`ReadContext::turn`].
+    fn turn(&mut self) -> BoxFuture<'_, ()>;
 
-/// The queue from the reads of one client to its stream, in which small results form batches.
-#[derive(Clone)]
-pub(in crate::groups) struct ResultSender {
-    pub(in crate::groups) messages: mpsc::Sender<QueuedResult>,
-    /// The single permit to encode a part.
-    encoding: Arc<Semaphore>,
-    long_reads: Arc<Semaphore>,
-}
-
-impl ResultSender {
-    pub(in crate::groups) fn channel() -> (Self, mpsc::Receiver<QueuedResult>) {
-        let (messages, receiver) = mpsc::channel(QUEUED_RESULTS_MAX);
-        let encoding = Arc::new(Semaphore::new(1));
-        let long_reads = Arc::new(Semaphore::new(LONG_READS_MAX));
-        (
-            Self {
-                messages,
-                encoding,
-                long_reads,
-            },
-            receiver,
-        )
-    }
+    /// Sends the next part, and waits until the path has room for another one.
+    fn send(&mut self, part: Bytes) -> BoxFuture<'_, Result<(), ServiceError>>;
 }
 
 /// A read that a member is answering.
@@ -162,7 +127,7 @@ pub(crate) struct ReadContext<'a> {
     pub(crate) queue: &'a CommandQueue,
     /// Whether the reader has write access.
     pub(crate) may_write: bool,
-    pub(in crate::groups) output: ReadOutput,
+    pub(in crate::groups) output: ReadOutput<'a>,
 }
 
 impl ReadContext<'_> {
@@ -175,41 +140,28 @@ impl ReadContext<'_> {
         self.may_write.then_some(()).ok_or_else(refusal)
     }
 
-    /// Waits until the read may take a view or produce a large result, which it may retain until it
-    /// drops the permit. A slow client could otherwise retain one version for each of its reads.
-    pub(crate) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        match &self.output {
-            ReadOutput::Local(_) => None,
-            ReadOutput::Remote(_, results) => results.long_reads.clone().acquire_owned().await.ok(),
+    /// Waits until the read may take a view, or produce a result that is much larger than its
+    /// query. A slow client could otherwise retain a version or a result for each of its reads. The
+    /// turn ends with the read.
+    pub(crate) async fn turn(&mut self) {
+        if let ReadOutput::Remote(output) = &mut self.output {
+            output.turn().await;
         }
     }
 
-    /// Sends the next part. `part` is called only once the stream's queue has room, so that the
-    /// waiting reads of a slow client hold no encoded results.
+    /// Sends the next part. `part` is called before any wait, so it can take a lock.
     pub(crate) async fn send<T: Serialize>(
         &mut self,
         part: impl FnOnce() -> T,
     ) -> Result<(), ServiceError> {
-        let encode = || {
-            wire::encode(&part())
-                .map(Bytes::from)
-                .map_err(|it| it.to_string())
-        };
+        let part = Bytes::from(wire::encode(&part()).map_err(|it| it.to_string())?);
         match &mut self.output {
-            ReadOutput::Local(parts) => parts.push(encode()?),
-            ReadOutput::Remote(id, results) => {
-                let slot = results.messages.reserve().await;
-                let slot = slot.map_err(|_| ServiceError::Unavailable)?;
-                let permit = results.encoding.clone().acquire_owned().await.ok();
-                let part = encode()?;
-                if part.len() > PART_LEN_MAX {
-                    return Err(
-                        format!("the result exceeds the maximum of {PART_LEN_MAX} bytes").into(),
-                    );
-                }
-                let permit = permit.filter(|_| part.len() > SMALL_PART_LEN_MAX);
-                slot.send((GatewayMessage::Part(*id, part), permit));
+            ReadOutput::Local(parts) => parts.push(part),
+            ReadOutput::Remote(_) if part.len() > PART_LEN_MAX => {
+                let reason = format!("the result exceeds the maximum of {PART_LEN_MAX} bytes");
+                return Err(reason.into());
             }
+            ReadOutput::Remote(output) => output.send(part).await?,
         }
         Ok(())
     }
@@ -255,7 +207,7 @@ impl<M: StateMachine> ClientService for MachineService<M> {
                 let answered = catch_unwind(AssertUnwindSafe(|| answer(&it.machine, &query)));
                 answered.unwrap_or_else(|_| Err("the query has panicked on the gateway".to_owned()))
             });
-            let _turn = read.turn().await;
+            read.turn().await;
             let queried = read.queue.query(Consistency::Weak, query).await;
             let queried = queried.map_err(|_| ServiceError::Unavailable)?;
             let result = queried.result?;

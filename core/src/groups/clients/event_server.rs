@@ -13,7 +13,8 @@ use smalti_consensus::events::{
     SelectedEvent,
 };
 
-use super::server::{ClientProtocol, queue};
+use super::ClientProtocol;
+use super::server::queue;
 use crate::connections::LinkError;
 use crate::connections::link::LinkSender;
 use crate::groups::Groups;

@@ -1,6 +1,6 @@
-//! Drives the gateway's side of the stream of one client.
+//! Drives the gateway's side of the link of one client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -13,21 +13,25 @@ use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_consensus::clients::{
-    ClientId, ClientMessage, ClientStream, GatewayHealth, GatewayMessage, GatewayRefusal,
+    ClientId, ClientMessage, ClientOpening, ClientStream, ClientTraffic, GatewayHealth,
+    GatewayMessage, GatewayRefusal, LinkNumber, RESULT_STREAMS, ResultParts, StreamBacklog,
 };
 use smalti_consensus::{Batch, Sequence};
 use tokio::sync::{Semaphore, mpsc};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
-use super::server::{ClientProtocol, queue, receive};
-use crate::connections::LinkError;
-use crate::connections::link::{LinkReceiver, LinkSender};
-use crate::groups::api::service::{QueuedResult, ReadOutput, ResultSender};
+use super::ClientProtocol;
+use super::results::{ResultInbox, ResultPaths, ResultWriter, ShortResult, end_of};
+use super::server::{queue, receive};
+use crate::connections::link::{Link, LinkReceiver, LinkSender};
+use crate::connections::{ConnectionGuard, LinkError};
+use crate::groups::api::service::ReadOutput;
 use crate::groups::worker::inbox::{ClientEvent, Event};
 use crate::groups::{
     ClientService, ClientWatches, CommandQueue, CommandRefusal, Groups, QueryError, ReadAnswer,
-    ReadContext, ServiceError, ServiceResult, WatchEvent,
+    ReadContext, ServiceError, WatchEvent,
 };
+use crate::runtime::coop::cooperate;
 use crate::task::optional;
 use crate::task::timer::Timer;
 
@@ -68,7 +72,37 @@ pub(super) struct AcceptedClient {
     pub(super) allows_stale: bool,
 }
 
-/// The stream of one client, which is registered with the member until it is dropped.
+/// The streams that a gateway opens for a client.
+pub(super) struct GatewayStreams {
+    pub(super) reads: Link<ClientProtocol>,
+    pub(super) results: VecDeque<LinkSender<ClientProtocol>>,
+}
+
+impl GatewayStreams {
+    /// Opens the streams of the link `number`, on the connection of its request.
+    pub(super) async fn open(
+        guard: &ConnectionGuard,
+        number: LinkNumber,
+    ) -> Result<Self, LinkError> {
+        let mut reads = guard.open::<ClientProtocol>().await?;
+        reads.send(&ClientOpening::Reads(number)).await?;
+        let mut results = VecDeque::new();
+        for _ in 0..RESULT_STREAMS {
+            let (mut sender, _) = guard.open::<ClientProtocol>().await?.split();
+            sender.send(&ClientOpening::Results(number)).await?;
+            results.push_back(sender);
+        }
+        Ok(Self { reads, results })
+    }
+}
+
+/// Both halves of a stream on which the client sends.
+pub(super) struct StreamHalves<'a> {
+    pub(super) sender: &'a mut LinkSender<ClientProtocol>,
+    pub(super) receiver: &'a mut LinkReceiver<ClientProtocol>,
+}
+
+/// The link of one client, which is registered with the member until it is dropped.
 pub(super) struct GatewayStream {
     groups: Groups,
     group: GroupId,
@@ -81,8 +115,11 @@ pub(super) struct GatewayStream {
     budget: Arc<Semaphore>,
     machine: ClientStream,
     /// The reads that wait or have long results. Each of them has a task.
-    running: BTreeMap<u64, DropGuard>,
-    results: (ResultSender, mpsc::Receiver<QueuedResult>),
+    running: BTreeMap<u64, CancellationToken>,
+    /// Cancels all tasks, including those that only have to send the end of a long result.
+    closed: CancellationToken,
+    paths: Arc<ResultPaths>,
+    results: ResultInbox,
     watches: Option<Box<dyn ClientWatches>>,
 }
 
@@ -92,6 +129,7 @@ impl GatewayStream {
         member: &CommandQueue,
         service: Arc<dyn ClientService>,
         client: AcceptedClient,
+        result_streams: VecDeque<LinkSender<ClientProtocol>>,
     ) -> Self {
         let AcceptedClient {
             id,
@@ -108,11 +146,12 @@ impl GatewayStream {
         };
         // If the member has stopped, `reports` ends.
         member.send_event(Event::Client(id, connected));
+        let (paths, results) = ResultPaths::new(result_streams);
         Self {
             groups: groups.clone(),
             group,
             allows_stale,
-            machine: ClientStream::new(member.tasks.runtime().now(), service.window_growth()),
+            machine: ClientStream::new(member.tasks.runtime().now()),
             // A lagging gateway must fail within the query timeout, so that its client fails over.
             member: member.with_timeout(Duration::ZERO),
             service,
@@ -121,7 +160,9 @@ impl GatewayStream {
             reports,
             budget: Arc::new(Semaphore::new(QUEUED_KIB_MAX)),
             running: BTreeMap::new(),
-            results: ResultSender::channel(),
+            closed: CancellationToken::new(),
+            paths,
+            results,
             watches: None,
         }
     }
@@ -130,10 +171,12 @@ impl GatewayStream {
     /// receives the number of buffered bytes.
     pub(super) async fn run(
         mut self,
-        sender: &mut LinkSender<ClientProtocol>,
-        receiver: &mut LinkReceiver<ClientProtocol>,
+        commands: StreamHalves<'_>,
+        mut reads: Link<ClientProtocol>,
         charge: impl Fn(usize),
     ) -> Result<GatewayRefusal, LinkError> {
+        let (sender, receiver) = reads.halves();
+        let reads = StreamHalves { sender, receiver };
         let runtime = self.member.tasks.runtime().clone();
         let mut timer = Timer::new(runtime.clone());
         let mut reports = Vec::new();
@@ -144,30 +187,61 @@ impl GatewayStream {
                 let member = self.member.clone();
                 confirmation = Some(Box::pin(catch_up(groups, member)));
             }
-            if let Some(refusal) = self.send_available(sender)? {
+            if let Some(refusal) = self.send_queued(ClientTraffic::Commands, commands.sender)? {
                 return Ok(refusal);
             }
-            let unsent = sender.unsent();
-            charge(unsent + receiver.buffered() + self.machine.cost());
-            let has_room = self.machine.has_room(unsent);
-            let accepts = self.machine.accepts_messages();
-            let parts = &mut self.results.1;
-            let watches = &mut self.watches;
-            let produced = poll_fn(|cx| match (parts.poll_recv(cx), &mut *watches) {
+            if let Some(refusal) = self.send_results(reads.sender).await? {
+                return Ok(refusal);
+            }
+            let unsent_reports = commands.sender.unsent();
+            let unsent_results = reads.sender.unsent();
+            let unsent = unsent_reports + unsent_results;
+            if unsent == 0 {
+                self.machine.flushed();
+            }
+            let incomplete = commands.receiver.buffered() + reads.receiver.buffered();
+            charge(unsent + incomplete + self.machine.cost());
+            let has_room = self.machine.has_room(unsent_results);
+            let accepts = self.machine.accepts_commands();
+            let short = &mut self.results.short;
+            let mut watches = self
+                .watches
+                .as_mut()
+                .filter(|_| self.machine.accepts_changes());
+            let produced = poll_fn(|cx| match (short.poll_recv(cx), &mut watches) {
                 (Poll::Pending, Some(watches)) => watches.poll(cx).map(Either::Right),
                 (result, _) => result.map(Either::Left),
             });
+            let flushed = async {
+                crate::select! {
+                    it = optional((unsent_reports > 0).then(|| commands.sender.flush())) => it,
+                    it = optional((unsent_results > 0).then(|| reads.sender.flush())) => it,
+                }
+            };
+            let mut ended = None;
+            let mut command = None;
+            let mut read = None;
+            let received = async {
+                crate::select! {
+                    id = self.results.ended.recv() => ended = id,
+                    first = optional(accepts.then(|| receive(commands.receiver))) => {
+                        command = Some(first?);
+                    },
+                    first = receive(reads.receiver) => read = Some(first?),
+                }
+                Ok::<_, LinkError>(())
+            };
             crate::select! {
-                flushed = optional((unsent > 0).then(|| sender.flush())) => {
-                    flushed?;
-                    self.machine.flushed();
-                },
+                flushed = flushed => flushed?,
                 _ = timer.until(Some((self.machine.poll_timeout(), "health of a gateway"))) => {
+                    let backlog = StreamBacklog {
+                        unsent: commands.sender.unsent() + reads.sender.unsent(),
+                        incomplete: commands.receiver.buffered() + reads.receiver.buffered(),
+                        is_sending_long: self.paths.is_sending_long(),
+                        long_messages: self.paths.long_messages(),
+                    };
                     let health = self.health();
-                    let now = runtime.now();
-                    let unsent = sender.unsent();
-                    let buffered = receiver.buffered();
-                    if let Err(refusal) = self.machine.check(now, health, unsent, buffered) {
+                    if let Err(refusal) = self.machine.check(runtime.now(), health, backlog) {
                         return Ok(refusal);
                     }
                     self.watches.iter_mut().for_each(|watches| watches.request_progress());
@@ -187,28 +261,58 @@ impl GatewayStream {
                     confirmation = None;
                     self.machine.confirmed();
                 },
-                first = optional(accepts.then(|| receive(receiver))) => {
-                    let mut next = Some(first);
-                    let now = runtime.now();
-                    for count in 1..=MESSAGES_PER_TURN_MAX {
-                        let message = next.take().transpose()?;
-                        let Some(message) = message else { break };
-                        self.machine.receive(now, &message)
-                            .map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
-                        if let Some(refusal) = self.handle(message).await {
-                            return Ok(refusal);
-                        }
-                        if count < MESSAGES_PER_TURN_MAX {
-                            next = receive(receiver).now_or_never();
-                        }
-                    }
-                },
+                received = received => received?,
                 next = optional(has_room.then_some(produced)) => match next {
-                    Either::Left(result) => result.into_iter().for_each(|(it, _permit)| self.push_result(it)),
+                    Either::Left(result) => result.into_iter().for_each(|it| self.push_result(it)),
                     Either::Right(event) => self.push_watch_event(event),
                 },
             }
+            ended.into_iter().for_each(|id| self.end(id));
+            // A steady flow of commands must not starve the reads.
+            let has_received = command.is_some() || read.is_some();
+            if command.is_some()
+                && let Some(end) = self
+                    .receive(ClientTraffic::Commands, commands.receiver, command)
+                    .await?
+            {
+                return Ok(end);
+            }
+            if has_received
+                && let Some(end) = self
+                    .receive(ClientTraffic::Reads, reads.receiver, read)
+                    .await?
+            {
+                return Ok(end);
+            }
         }
+    }
+
+    /// Handles `first` and the messages that have arrived after it. Returns the reason if the link
+    /// must end.
+    async fn receive(
+        &mut self,
+        traffic: ClientTraffic,
+        receiver: &mut LinkReceiver<ClientProtocol>,
+        mut first: Option<ClientMessage>,
+    ) -> Result<Option<GatewayRefusal>, LinkError> {
+        for _ in 0..MESSAGES_PER_TURN_MAX {
+            let next = first
+                .take()
+                .map(Ok)
+                .or_else(|| receive(receiver).now_or_never());
+            let Some(message) = next.transpose()? else {
+                break;
+            };
+            while let Ok(id) = self.results.ended.try_recv() {
+                self.end(id);
+            }
+            let received = self.machine.receive(traffic, &message);
+            received.map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
+            if let Some(refusal) = self.handle(message).await {
+                return Ok(Some(refusal));
+            }
+        }
+        Ok(None)
     }
 
     fn health(&self) -> GatewayHealth {
@@ -224,36 +328,51 @@ impl GatewayStream {
         }
     }
 
-    /// Queues all messages for which the stream has room, so that they share packets. Returns the
-    /// reason if the stream must end.
-    fn send_available(
+    /// Queues the messages for which a stream has room. Returns the reason if the link must end.
+    fn send_queued(
+        &mut self,
+        traffic: ClientTraffic,
+        sender: &mut LinkSender<ClientProtocol>,
+    ) -> Result<Option<GatewayRefusal>, LinkError> {
+        while let Some(message) = self.machine.poll_message(traffic, sender.unsent()) {
+            match message {
+                GatewayMessage::Refused(refusal) => return Ok(Some(refusal)),
+                message => queue(sender, &message)?,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Produces all short results for which their stream has room, so that they share packets.
+    /// Returns the reason if the link must end.
+    async fn send_results(
         &mut self,
         sender: &mut LinkSender<ClientProtocol>,
     ) -> Result<Option<GatewayRefusal>, LinkError> {
         // The sources take turns, and each of them is tried once more after the last result.
         let mut empty = 0;
-        let now = self.member.tasks.runtime().now();
         for source in (0..3).cycle() {
-            while let Some(message) = self.machine.poll_message(now, sender.unsent()) {
-                match message {
-                    GatewayMessage::Refused(refusal) => return Ok(Some(refusal)),
-                    message => queue(sender, &message)?,
-                }
+            if let Some(refusal) = self.send_queued(ClientTraffic::Reads, sender)? {
+                return Ok(Some(refusal));
             }
             if empty == 3 || !self.machine.has_room(sender.unsent()) {
                 break;
             }
             let produced = match source {
-                0 => self
-                    .machine
-                    .next_read()
-                    .map(|(id, query)| self.read(id, query)),
+                0 => match self.machine.next_read() {
+                    Some((id, query)) => {
+                        self.read(id, query).await;
+                        Some(())
+                    }
+                    None => None,
+                },
                 1 => self
                     .results
-                    .1
+                    .short
                     .try_recv()
                     .ok()
-                    .map(|(it, _permit)| self.push_result(it)),
+                    .map(|it| self.push_result(it)),
+                _ if !self.machine.accepts_changes() => None,
                 _ => {
                     let cx = &mut Context::from_waker(Waker::noop());
                     match self.watches.as_mut().map(|watches| watches.poll(cx)) {
@@ -268,21 +387,46 @@ impl GatewayStream {
         Ok(None)
     }
 
-    fn push_result(&mut self, message: GatewayMessage) {
-        if let GatewayMessage::Answered(id, _) = message {
-            self.running.remove(&id);
+    fn end(&mut self, id: u64) {
+        self.running.remove(&id);
+        self.machine.end(id);
+    }
+
+    fn push_result(
+        &mut self,
+        ShortResult {
+            id,
+            mut parts,
+            result,
+        }: ShortResult,
+    ) {
+        self.running.remove(&id);
+        while let Some(part) = parts.pop(id) {
+            self.machine.push_result(part);
         }
-        self.machine.push_result(message);
+        self.machine.push_result(end_of(id, result));
     }
 
     fn push_answer(&mut self, id: u64, answer: Result<ReadAnswer, ServiceError>) {
-        let result = answer.map(|ReadAnswer { version, parts }| {
-            for part in parts {
-                self.machine.push_result(GatewayMessage::Part(id, part));
-            }
-            version
+        let (parts, result) = match answer {
+            Ok(ReadAnswer { version, parts }) => (parts.into(), Ok(version)),
+            Err(error) => (ResultParts::default(), Err(error)),
+        };
+        if parts.is_long() {
+            self.machine.move_watch(id);
+            let writer = ResultWriter::new(id, self.paths.clone(), parts);
+            self.spawn(id, writer.finish(result));
+        } else {
+            self.push_result(ShortResult { id, parts, result });
+        }
+    }
+
+    fn spawn(&mut self, id: u64, read: impl Future<Output = ()> + Send + 'static) {
+        let cancelled = self.closed.child_token();
+        self.running.insert(id, cancelled.clone());
+        self.member.tasks.spawn("read for a client", async move {
+            cancelled.run_until_cancelled(read).await;
         });
-        self.machine.push_result(end_of(id, result));
     }
 
     fn push_watch_event(&mut self, event: WatchEvent) {
@@ -296,11 +440,11 @@ impl GatewayStream {
         }
     }
 
-    /// Passes on a message of the client. Returns the reason if the stream must end.
+    /// Passes on a message of the client. Returns the reason if the link must end.
     async fn handle(&mut self, message: ClientMessage) -> Option<GatewayRefusal> {
         let mut kib = 1;
         match &message {
-            ClientMessage::Read { .. } | ClientMessage::Received(_) => return None,
+            ClientMessage::Read { .. } => return None,
             ClientMessage::Watch { id, keys, since } => {
                 self.watches = self.watches.take().or_else(|| self.service.watches());
                 let watches = self.watches.as_mut().ok_or(ServiceError::Unavailable);
@@ -316,7 +460,7 @@ impl GatewayStream {
                 return None;
             }
             ClientMessage::Cancel(id) => {
-                self.running.remove(id);
+                self.running.remove(id).inspect(CancellationToken::cancel);
                 self.watches
                     .iter_mut()
                     .for_each(|watches| watches.remove(*id));
@@ -371,19 +515,17 @@ impl GatewayStream {
     }
 
     /// Answers a read immediately if possible, and otherwise starts a task for it.
-    fn read(&mut self, id: u64, query: Bytes) {
+    async fn read(&mut self, id: u64, query: Bytes) {
         if let Some(answer) = self.service.read_now(&query).transpose() {
             return self.push_answer(id, answer);
         }
-        let cancelled = CancellationToken::new();
-        self.running.insert(id, cancelled.clone().drop_guard());
         let groups = self.groups.clone();
         let member = self.member.clone();
         let service = self.service.clone();
-        let results = self.results.0.clone();
+        let mut writer = ResultWriter::new(id, self.paths.clone(), ResultParts::default());
         let may_write = self.may_write;
-        let read = async move {
-            let output = ReadOutput::Remote(id, results.clone());
+        self.spawn(id, async move {
+            let output = ReadOutput::Remote(&mut writer);
             let mut context = ReadContext {
                 groups: &groups,
                 queue: &member,
@@ -391,29 +533,18 @@ impl GatewayStream {
                 output,
             };
             let result = service.read(&query, &mut context).await;
-            // The stream may have ended.
-            let _ = results.messages.send((end_of(id, result), None)).await;
-        };
-        self.member.tasks.spawn("read for a client", async move {
-            cancelled.run_until_cancelled(read).await;
+            writer.finish(result).await;
         });
+        // Flow control does not limit this work, which can include a discarded long result.
+        cooperate().await;
     }
 }
 
 impl Drop for GatewayStream {
     fn drop(&mut self) {
+        self.closed.cancel();
         self.member
             .send_event(Event::Client(self.id, ClientEvent::Disconnected));
-    }
-}
-
-/// Returns the message that ends the read `id`.
-fn end_of(id: u64, result: ServiceResult) -> GatewayMessage {
-    match result {
-        Ok(version) => GatewayMessage::Answered(id, Ok(version)),
-        Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason.into())),
-        // The client repeats its reads at another member.
-        Err(ServiceError::Unavailable) => GatewayMessage::Refused(GatewayRefusal::Unavailable),
     }
 }
 

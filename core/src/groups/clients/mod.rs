@@ -9,12 +9,14 @@
 //! | `search` | Finds a member, and checks its credentials |
 //! | `server` | Accepts streams, and checks the credentials of clients |
 //! | `gateway`, `event_server` | A member's side of the two services |
+//! | `results` | Sends the result of a read on the stream that fits its size |
 
 mod access;
 mod event_client;
 mod event_server;
 mod gateway;
 mod handle;
+mod results;
 mod search;
 mod server;
 mod target;
@@ -24,7 +26,9 @@ pub(crate) use access::{GroupAccess, decode_parts};
 pub(crate) use event_client::{EventClient, Followed};
 pub(crate) use handle::WatchSlot;
 pub use handle::{Gateway, GroupClient};
-pub(crate) use server::{ClientProtocol, serve};
+pub(crate) use server::serve;
 pub(crate) use target::MemberVerifier;
 #[cfg(feature = "testing")]
 pub use target::request_events;
+
+pub(crate) use super::api::client_links::ClientProtocol;

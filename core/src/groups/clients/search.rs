@@ -1,23 +1,23 @@
-//! Drives a [`MemberSelection`], and owns the stream to the member that it selects.
+//! Drives a [`MemberSelection`], and owns the streams to the member that it selects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::task::{Context, Poll};
+use std::pin::pin;
+use std::task::{Context, Poll, Waker, ready};
 
-use futures_util::FutureExt;
 use serde::de::DeserializeOwned;
 use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::text::Name;
 use smalti_base::time::Instant;
 use smalti_consensus::clients::{
-    ClientMessage, FollowEnd, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,
-    Service,
+    ClientMessage, ClientTraffic, FollowEnd, MemberSelection, RequestPurpose, SelectionInput,
+    SelectionOutput, Service,
 };
 
 use super::server::{queue, receive};
 use super::target::{ClientTarget, MemberLink};
-use crate::connections::link::LinkSender;
+use crate::connections::link::LinkReceiver;
 use crate::connections::{LinkError, Suspects};
 use crate::discovery::CatalogWatch;
 use crate::groups::{GroupCredentials, Groups};
@@ -50,10 +50,68 @@ enum PendingLink {
 
 struct GatewayLink {
     link: Box<MemberLink>,
-    /// The length of the incomplete reply when the state machine was last told of it.
+    /// The length of the incomplete replies when the state machine was last told of them.
     buffered: usize,
     /// Whether a write has failed. The gateway may have sent a refusal, so reading continues.
     is_stopped: bool,
+    /// The stream of the last reply. The streams take turns, and that of the request is the last.
+    current: usize,
+}
+
+impl GatewayLink {
+    fn incomplete_results(&self) -> usize {
+        self.link.results.iter().map(LinkReceiver::buffered).sum()
+    }
+
+    fn incomplete(&self) -> usize {
+        self.link.receiver.buffered() + self.incomplete_results()
+    }
+
+    /// Writes as many queued messages as both streams accept.
+    fn flush(&mut self, cx: &mut Context<'_>) {
+        let senders = std::iter::once(&mut self.link.sender).chain(&mut self.link.reads);
+        for sender in senders.filter(|it| it.unsent() > 0) {
+            self.is_stopped =
+                self.is_stopped || matches!(pin!(sender.flush()).poll(cx), Poll::Ready(Err(_)));
+        }
+    }
+
+    /// Polls for a reply on the current stream.
+    fn poll_current<T: DeserializeOwned>(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<T, LinkError>> {
+        let link = &mut *self.link;
+        let Some(results) = link.results.get_mut(self.current) else {
+            return pin!(receive(&mut link.receiver)).poll(cx);
+        };
+        let reply = ready!(pin!(receive(results)).poll(cx));
+        match reply {
+            // The gateway has ended the link, and the stream of the request has the reason.
+            Err(LinkError::Stream(_)) => {
+                link.results.clear();
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+            reply => Poll::Ready(reply),
+        }
+    }
+
+    /// Writes the queued messages, and polls for a reply on any stream.
+    fn poll_reply<T: DeserializeOwned>(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<T, LinkError>> {
+        self.flush(cx);
+        let count = self.link.results.len() + 1;
+        for _ in 0..count {
+            self.current = (self.current + 1) % count;
+            if let Poll::Ready(reply) = self.poll_current(cx) {
+                return Poll::Ready(reply);
+            }
+        }
+        Poll::Pending
+    }
 }
 
 /// The driver of a [`MemberSelection`].
@@ -194,6 +252,7 @@ impl MemberSearch {
             link,
             buffered: 0,
             is_stopped: false,
+            current: 0,
         });
     }
 
@@ -202,12 +261,23 @@ impl MemberSearch {
         let Some(gateway) = self.gateway.as_mut().filter(|it| !it.is_stopped) else {
             return;
         };
-        let sender = &mut gateway.link.sender;
-        let queued = messages
-            .into_iter()
-            .try_for_each(|message| queue(sender, &message));
-        gateway.is_stopped =
-            queued.is_err() || matches!(sender.flush().now_or_never(), Some(Err(_)));
+        let link = &mut *gateway.link;
+        let queued = messages.into_iter().try_for_each(|message| {
+            let sender = match message.traffic() {
+                ClientTraffic::Commands => &mut link.sender,
+                ClientTraffic::Reads => link.reads.as_mut().expect("a gateway has this stream"),
+            };
+            queue(sender, &message)
+        });
+        gateway.is_stopped = queued.is_err();
+        gateway.flush(&mut Context::from_waker(Waker::noop()));
+    }
+
+    /// Returns the number of received bytes of incomplete messages with results.
+    pub(super) fn incomplete_results(&self) -> usize {
+        self.gateway
+            .as_ref()
+            .map_or(0, GatewayLink::incomplete_results)
     }
 
     /// Waits for one input of the state machine, and returns it if it is a reply of the gateway.
@@ -219,27 +289,16 @@ impl MemberSearch {
         }
         let timeout = self.selection.poll_timeout();
         let awaits_members = self.selection.awaits_members();
-        let (sender, receiver) = self
+        let reply = self
             .gateway
             .as_mut()
-            .map(
-                |GatewayLink {
-                     link, is_stopped, ..
-                 }| {
-                    let must_write = !*is_stopped && link.sender.unsent() > 0;
-                    (must_write.then_some(&mut link.sender), &mut link.receiver)
-                },
-            )
-            .unzip();
+            .map(|it| poll_fn(|cx| it.poll_reply(cx)));
         crate::select! {
             input = poll_fn(|cx| poll_requests(&mut self.pending, cx)) => {
                 self.handle(self.now(), input);
             },
-            flushed = optional(sender.flatten().map(LinkSender::flush)) => {
-                self.gateway.as_mut()?.is_stopped = flushed.is_err();
-            },
             // Replies precede the timeout, because the application may not have read for long.
-            reply = optional(receiver.map(receive)) => return self.accept_reply(reply),
+            reply = optional(reply) => return self.accept_reply(reply),
             () = changed(self.suspects.changed()) => {
                 let suspects = self.suspects.borrow_and_update().clone();
                 self.handle(self.now(), SelectionInput::Suspects(suspects));
@@ -252,18 +311,21 @@ impl MemberSearch {
         None
     }
 
-    /// Returns a reply that has already arrived, unless there are events.
+    /// Returns a reply that has already arrived on the stream of the last one, unless there are
+    /// events.
     pub(super) fn try_receive<T: DeserializeOwned>(&mut self) -> Option<T> {
         let gateway = self.gateway.as_mut().filter(|_| self.events.is_empty())?;
-        let reply = receive(&mut gateway.link.receiver).now_or_never()?;
-        self.accept_reply(reply)
+        match gateway.poll_current(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(reply) => self.accept_reply(reply),
+            Poll::Pending => None,
+        }
     }
 
     fn accept_reply<T>(&mut self, reply: Result<T, LinkError>) -> Option<T> {
         let now = self.now();
         let gateway = self.gateway.as_mut()?;
         let peer = gateway.link.peer;
-        gateway.buffered = gateway.link.receiver.buffered();
+        gateway.buffered = gateway.incomplete();
         let reply = reply.ok().filter(|_| self.target.admits(&peer));
         match reply {
             Some(_) => self.handle(now, SelectionInput::Received),
@@ -276,7 +338,7 @@ impl MemberSearch {
         let now = self.now();
         // A part of a reply counts, because a large one can outlast any timeout on a slow link.
         if let Some(gateway) = &mut self.gateway {
-            let buffered = gateway.link.receiver.buffered();
+            let buffered = gateway.incomplete();
             if std::mem::replace(&mut gateway.buffered, buffered) != buffered {
                 self.handle(now, SelectionInput::Received);
             }

@@ -8,20 +8,21 @@ use serde::de::DeserializeOwned;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::Duration;
-use smalti_base::wire::{self, Alpn, FrameError};
+use smalti_base::wire::{self, FrameError};
 use smalti_consensus::clients::{
-    CLIENTS_ALPN, ClientId, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
-    KeyFilter, MESSAGE_LEN_MAX, Service,
+    ClientId, ClientOpening, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
+    KeyFilter, LinkNumber, MESSAGE_LEN_MAX, RESULT_STREAMS, Service,
 };
 use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{GroupSession, MemberProof, SessionKind};
 
+use super::ClientProtocol;
 use super::event_server::send_events;
-use super::gateway::{AcceptedClient, GatewayStream, check_health};
-use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol};
+use super::gateway::{AcceptedClient, GatewayStream, GatewayStreams, StreamHalves, check_health};
+use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
-use crate::groups::Stopped;
-use crate::groups::{Groups, Keyring};
+use crate::groups::api::client_links::GatewayOpened;
+use crate::groups::{Groups, Keyring, Stopped};
 use crate::tickets::{Gate, while_admitted};
 
 /// The approximate memory of an idle stream in bytes.
@@ -29,16 +30,6 @@ const STREAM_OVERHEAD: usize = 4 << 10;
 
 /// The time for which the member waits until the client has received a refusal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The protocol for nodes that are not members. All messages after the request are payloads.
-pub(crate) struct ClientProtocol;
-
-impl Protocol for ClientProtocol {
-    const ALPN: Alpn = CLIENTS_ALPN;
-    const ACCESS: Access = Access::GroupKeys;
-    const MESSAGE_LEN_MAX: usize = 4_096;
-    type Message = ClientRequest;
-}
 
 /// The member's answer to a request.
 pub(super) type RequestAnswer = Result<GatewayAccepted, GatewayRefusal>;
@@ -82,10 +73,17 @@ async fn receive_within<T: DeserializeOwned>(
 pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
     let tasks = groups.0.tasks.clone();
     let streams = Arc::new(AtomicU64::new(0));
-    let respond = |link, request, permit| async move {
-        let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
-        if let Err(error) = respond(&groups, id, link, &request, permit).await {
-            tracing::debug!(%error, "stream of a client ended");
+    let respond = |link, opening, permit| async move {
+        let links = &groups.0.requested_links;
+        match opening {
+            ClientOpening::Request(number, request) => {
+                let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
+                if let Err(error) = respond(&groups, id, number, link, &request, permit).await {
+                    tracing::debug!(%error, "link of a client ended");
+                }
+            }
+            ClientOpening::Reads(number) => links.deliver(number, GatewayOpened::Reads(link)),
+            ClientOpening::Results(number) => links.deliver(number, GatewayOpened::Results(link)),
         }
     };
     let accept = listener.serve(tasks.clone(), "serve a client", respond);
@@ -132,6 +130,7 @@ async fn authorize(
 async fn respond(
     groups: &Groups,
     id: ClientId,
+    number: LinkNumber,
     link: Link<ClientProtocol>,
     request: &ClientRequest,
     permit: Permit,
@@ -139,6 +138,7 @@ async fn respond(
     let peer = link.peer();
     let group = request.group;
     let session = session(&link, group);
+    let guard = link.guard().clone();
     let (mut sender, mut receiver) = link.split();
     let authorized = authorize(groups, peer, &session, request).await;
     let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
@@ -154,11 +154,19 @@ async fn respond(
             }
             _ => None,
         };
+        let streams = match request.service {
+            Service::Gateway { .. } => {
+                sender.flush().await?;
+                Some(GatewayStreams::open(&guard, number).await?)
+            }
+            Service::Events(..) => None,
+        };
+        let overhead = STREAM_OVERHEAD * streams.as_ref().map_or(1, |_| 2 + RESULT_STREAMS);
         // The node disconnects the oldest clients if their buffers exceed its budget.
         let reservation = permit.without_deadline();
         let charge = |bytes| {
             if let Some(reservation) = &reservation {
-                reservation.set_cost(STREAM_OVERHEAD + bytes);
+                reservation.set_cost(overhead + bytes);
             }
         };
         let status = groups.watch_status(group);
@@ -166,7 +174,7 @@ async fn respond(
             match (
                 &request.service,
                 groups.event_store(group),
-                groups.service(group),
+                groups.service(group).zip(streams),
             ) {
                 (Service::Events(start, _), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
@@ -175,7 +183,7 @@ async fn respond(
                         groups, store, group, *start, filter.as_ref(), &mut sender, charge,
                     ) => end,
                 },
-                (Service::Gateway { allows_stale }, _, Some((member, service))) => {
+                (Service::Gateway { allows_stale }, _, Some(((member, service), streams))) => {
                     let client = AcceptedClient {
                         id,
                         peer,
@@ -183,8 +191,13 @@ async fn respond(
                         may_write: accepted.may_write,
                         allows_stale: *allows_stale,
                     };
-                    let stream = GatewayStream::new(groups, &member, service, client);
-                    stream.run(&mut sender, &mut receiver, charge).await
+                    let stream =
+                        GatewayStream::new(groups, &member, service, client, streams.results);
+                    let commands = StreamHalves {
+                        sender: &mut sender,
+                        receiver: &mut receiver,
+                    };
+                    stream.run(commands, streams.reads, charge).await
                 }
                 _ => Ok(GatewayRefusal::Unavailable),
             }

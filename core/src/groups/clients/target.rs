@@ -5,26 +5,60 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
 use smalti_consensus::Storage;
 use smalti_consensus::clients::{
-    Candidate, ClientRequest, FollowEnd, GatewayAccepted, GatewayRefusal, Service,
+    Candidate, ClientOpening, ClientRequest, FollowEnd, GatewayAccepted, GatewayMessage,
+    GatewayRefusal, RESULT_STREAMS, Service,
 };
 use smalti_consensus::events::EventStart;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
-use super::server::{ClientProtocol, RequestAnswer, queue, receive, session};
+use super::ClientProtocol;
+use super::server::{RequestAnswer, queue, receive, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
+use crate::groups::api::client_links::{ExpectedStreams, GatewayOpened};
 use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 
-/// The stream to a member that has accepted a request.
+/// The streams to a member that has accepted a request.
 pub(super) struct MemberLink {
     pub(super) peer: PeerId,
     pub(super) accepted: GatewayAccepted,
     /// Dropping the sender resets the stream.
     pub(super) sender: LinkSender<ClientProtocol>,
     pub(super) receiver: LinkReceiver<ClientProtocol>,
+    /// The stream for reads, if the member is a gateway.
+    pub(super) reads: Option<LinkSender<ClientProtocol>>,
+    /// The streams on which a gateway sends short and long results.
+    pub(super) results: Vec<LinkReceiver<ClientProtocol>>,
     /// Makes the failure detector probe the member.
     pub(super) watch: Option<PeerWatch>,
+}
+
+impl MemberLink {
+    /// Waits for the streams that a gateway opens.
+    async fn accept_streams(&mut self, mut expected: ExpectedStreams<'_>) -> Result<(), FollowEnd> {
+        while self.results.len() < 1 + RESULT_STREAMS {
+            let opened = crate::select! {
+                opened = expected.opened.recv() => opened.ok_or(FollowEnd::Lost)?,
+                message = receive(&mut self.receiver) => match message {
+                    Ok(GatewayMessage::Refused(refusal)) => return Err(FollowEnd::Refused(refusal)),
+                    // A gateway sends only heartbeats until its client has attached.
+                    Ok(_) => continue,
+                    Err(_) => return Err(FollowEnd::Lost),
+                },
+            };
+            self.results.push(match opened {
+                GatewayOpened::Reads(stream) => {
+                    let (sender, receiver) = stream.split();
+                    self.reads = Some(sender);
+                    receiver
+                }
+                GatewayOpened::Results(stream) => stream.split().1,
+            });
+        }
+        let missing = FollowEnd::Violation("it has opened no stream for reads");
+        self.reads.as_ref().map(drop).ok_or(missing)
+    }
 }
 
 /// A group, and the credentials for it.
@@ -99,14 +133,14 @@ impl ClientTarget {
         let link = groups.0.connections.open::<ClientProtocol>(peer).await?;
         let session = session(&link, group);
         let (mut sender, mut receiver) = link.split();
-        let proof = OperatorProof::new(&session, &self.keys);
-        sender
-            .send(&ClientRequest {
-                group,
-                proof,
-                service: service.public(),
-            })
-            .await?;
+        let expected = groups.0.requested_links.expect(sender.connection().clone());
+        let request = ClientRequest {
+            group,
+            proof: OperatorProof::new(&session, &self.keys),
+            service: service.public(),
+        };
+        let opening = ClientOpening::Request(expected.number, Box::new(request));
+        sender.send(&opening).await?;
         Ok(match receive::<RequestAnswer>(&mut receiver).await? {
             // Safety: any node can claim to be a member, so no key or value is sent or accepted
             // before a proof.
@@ -117,13 +151,21 @@ impl ClientTarget {
                             queue(&mut sender, filter)?;
                             sender.flush().await?;
                         }
-                        Ok(MemberLink {
+                        let mut link = MemberLink {
                             peer,
                             accepted,
                             sender,
                             receiver,
+                            reads: None,
+                            results: Vec::new(),
                             watch,
-                        })
+                        };
+                        match service {
+                            Service::Gateway { .. } => {
+                                link.accept_streams(expected).await.map(|()| link)
+                            }
+                            Service::Events(..) => Ok(link),
+                        }
                     }
                     Some(false) => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
                     None => Err(FollowEnd::Stalled),

@@ -216,7 +216,7 @@ impl ClientWorker {
                     receive::<GatewayMessage>(&mut link.receiver).await?;
                 }
             };
-            // The gateway ends the stream once it has closed the session.
+            // The gateway ends the link once it has closed the session.
             let _: Option<Result<(), LinkError>> =
                 tasks.timeout(CLOSE_TIMEOUT, "close a session", close).await;
         }
@@ -324,6 +324,10 @@ impl ClientWorker {
                     self.state
                         .send_if_modified(|it| !std::mem::take(&mut it.failures).is_empty());
                 }
+                if matches!(message, GatewayMessage::Idle { .. }) {
+                    self.machine
+                        .record_incomplete(now, self.search.incomplete_results());
+                }
                 self.machine.receive(now, message);
                 if self.machine.is_unheard() {
                     self.search.handle(now, SelectionInput::Unheard);
@@ -347,8 +351,9 @@ impl ClientWorker {
     fn end_turn(&mut self, now: Instant) -> Option<Instant> {
         self.report_preference(now);
         let is_draining = self.search.is_draining();
+        self.search.send(self.machine.poll_reads(now));
         if !is_draining {
-            self.search.send(self.machine.poll_messages(now));
+            self.search.send(self.machine.poll_commands(now));
         }
         if self.machine.requires_probes() {
             self.search.start_probes();

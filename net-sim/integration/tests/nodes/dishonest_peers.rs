@@ -19,18 +19,21 @@ use smalti_base::wire::{self, Alpn, ChannelBinding, CloseCode, Hello, NetworkSec
 use smalti_base::{Machine, Mutant};
 use smalti_consensus::bonds::{self, Bonds, GROUPS_ALPN, Item, LinkId};
 use smalti_consensus::clients::{
-    CLIENTS_ALPN, ClientRequest, GatewayAccepted, GatewayRefusal, KeyFilter, Service,
+    CLIENTS_ALPN, ClientOpening, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
+    KeyFilter, LinkNumber, Service,
 };
 use smalti_consensus::events::{EventPosition, EventReply, EventStart};
 use smalti_consensus::keys::{
     GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
 };
 use smalti_core::admin::{ConsumerGroupChange, Operation};
+use smalti_core::collections::Set;
 use smalti_core::discovery::{GroupInfo, PeerAddr, PeerEntry, VerifiedEntry};
 use smalti_core::groups::WriteKey;
 use smalti_core::runtime::{Connection, Endpoint, EndpointConfig, Tuning};
 use smalti_core::testing::request_events;
 use smalti_core::{GroupKey, Network, NetworkBuilder};
+use smalti_sim::faults::LinkFaults;
 use smalti_sim::{AppResult, Simulation, sleep, timeout};
 
 use super::scripted_peer::{Failure, FramedStream, binding};
@@ -210,11 +213,14 @@ fn request(kind: SessionKind, binding: ChannelBinding, keys: &OperatorKeys) -> B
     );
     match kind {
         SessionKind::Admin => encoded(&(ADMIN_REQUEST, group, COMMAND_BACKUP, proof)),
-        SessionKind::Client => encoded(&ClientRequest {
-            group,
-            proof,
-            service: Service::Events(EventStart::Oldest, None),
-        }),
+        SessionKind::Client => encoded(&ClientOpening::Request(
+            LinkNumber(0),
+            Box::new(ClientRequest {
+                group,
+                proof,
+                service: Service::Events(EventStart::Oldest, None),
+            }),
+        )),
     }
 }
 
@@ -502,4 +508,94 @@ fn request_of_an_operator() {
 #[test]
 fn answer_to_an_operator() {
     assert_only_valid_proofs_pass(Step::Answer(SessionKind::Admin));
+}
+
+/// Offers a stream for the first link of a client until the client retains one, and then answers
+/// the client's first read with an error.
+async fn forge_results(connection: &dyn Connection) -> Result<(), Failure> {
+    let binding = binding(guest_key().peer_id(), connection)?;
+    exchange(connection, &honest(Step::DialerHello, binding)).await?;
+    let mut stream = loop {
+        let mut stream = FramedStream::from(connection.open().await?);
+        let opening = ClientOpening::Results(LinkNumber(0));
+        stream.write_frame(&encoded(&opening)).await?;
+        if timeout(POLL_INTERVAL / 2, stream.next()).await.is_none() {
+            break stream;
+        }
+        sleep(POLL_INTERVAL / 2).await;
+    };
+    loop {
+        let forged = GatewayMessage::Answered(0, Err("forged".to_owned().into()));
+        stream.write_frame(&encoded(&forged)).await?;
+        sleep(POLL_INTERVAL / 4).await;
+    }
+}
+
+/// Returns whether a client accepts a result from a guest that is not its gateway.
+fn accepts_a_forged_result() -> bool {
+    let outcome = Rc::new(Cell::new(None));
+    let of_client = outcome.clone();
+    let closed = |builder: NetworkBuilder| builder.with_network_secret(SECRET);
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .script(|control| {
+            // The guest's streams arrive before those of the member.
+            control.links(LinkFaults::constant(POLL_INTERVAL / 100));
+            control.path("member", "client", LinkFaults::constant(2 * POLL_INTERVAL));
+            std::future::ready(())
+        })
+        .service_with("member", closed, |network| async move {
+            let _set = Set::<u8>::builder(&network, "set").online_writer().await?;
+            std::future::pending().await
+        })
+        .service_with("client", closed, move |network| {
+            let outcome = of_client.clone();
+            async move {
+                sleep(10 * POLL_INTERVAL).await;
+                let set = Set::<u8>::builder(&network, "set").client().await?;
+                outcome.set(Some(set.contains(&1).await.is_err()));
+                std::future::pending().await
+            }
+        });
+    let client = simulation.peer_id("client");
+    let address = simulation.address("client");
+    let of_guest = outcome.clone();
+    let simulation = simulation.host_on_runtime("guest", move |runtime| {
+        let outcome = of_guest.clone();
+        async move {
+            let config = EndpointConfig {
+                secret_key: guest_key(),
+                addresses: Vec::new(),
+                protocols: vec![CLIENTS_ALPN],
+                tuning: Tuning::default(),
+            };
+            let endpoint = runtime.bind(config).await?;
+            sleep(5 * POLL_INTERVAL).await;
+            let dial = endpoint.dial(Some(client), Vec::from_iter(address), CLIENTS_ALPN);
+            let connection = dial.await?;
+            let read = async {
+                while outcome.get().is_none() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            smalti_core::select! {
+                () = read => Ok(()),
+                failed = forge_results(&*connection) => Ok(failed?),
+            }
+        }
+    });
+    if let Err(error) = simulation.run() {
+        panic!("{error}");
+    }
+    outcome.get().expect("the client has finished")
+}
+
+#[test]
+fn a_client_accepts_streams_only_from_its_gateway() {
+    assert!(!accepts_a_forged_result());
+    Mutant::enable_on_thread(Some(Mutant::ForeignStreamJoinsLink));
+    assert!(
+        accepts_a_forged_result(),
+        "the deliberate bug is not detected"
+    );
 }

@@ -40,8 +40,8 @@ const IDLE_KEYS: std::ops::Range<u32> = 1_000..6_000;
 const LAG_WINDOW: Duration = Duration::from_secs(60);
 
 const REMOVE: OperationKind = OperationKind::command("removal of a device");
-/// A read has no timeout while it waits behind the results of the client's large reads, so it must
-/// succeed only in the final phase.
+/// A read has no timeout while the results of the client's large reads arrive, so it must succeed
+/// only in the final phase.
 const GET: OperationKind = OperationKind::waiting("read of a device").occasional();
 
 thread_local! {

@@ -1,13 +1,15 @@
 //! Clients that transfer much data over a slow path.
 
-use futures_util::future::join;
+use futures_util::future::{join, try_join_all};
 use smalti_core::collections::Map;
+use smalti_core::leases::Leases;
 use smalti_core::primitives::Bytes;
+use smalti_core::select;
 use smalti_sim::faults::LinkFaults;
-use smalti_sim::sleep;
+use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{LogCluster, MEMBERS, OUTSIDER, run};
-use super::super::{SECOND, until};
+use super::super::{SECOND, durable, until};
 use super::MAP;
 
 type Blobs = Map<u32, Bytes>;
@@ -58,6 +60,82 @@ fn a_write_does_not_restart_a_large_read() {
             "the read has restarted"
         );
         until(|| client.peer() == client.leader()).await;
+        Ok(())
+    });
+}
+
+/// Repeats `short` until `large` completes, and checks that it never takes a second.
+async fn assert_not_delayed<T>(
+    cluster: &LogCluster,
+    large: impl Future<Output = T>,
+    short: impl AsyncFn(),
+) -> T {
+    let repeat = async {
+        loop {
+            sleep(SECOND / 2).await;
+            let began = cluster.now();
+            let is_done = timeout(SECOND, short()).await.is_some();
+            assert!(is_done, "a short request at {began:?} is delayed");
+        }
+    };
+    select! {
+        never = repeat => never,
+        output = large => output,
+    }
+}
+
+#[test]
+fn short_reads_wait_neither_for_large_writes_nor_for_large_results() {
+    run(1, async |cluster| {
+        let member = cluster.node("a");
+        let map = Blobs::builder(&member, MAP).online_writer().await?;
+        limit_bandwidth(cluster, &["a"]);
+        let node = cluster.node(OUTSIDER);
+        let client = Blobs::builder(&node, MAP).client().await?;
+        let short = async || assert_eq!(client.get(&100).await, Ok(None));
+        let writes = try_join_all((0..6).map(|key| client.insert(key, blob(600_000))));
+        assert_not_delayed(cluster, writes, short).await?;
+
+        // These are more results than streams, and more bytes than the connection's send window.
+        let reads = try_join_all([0, 1, 2, 3, 4, 5].iter().map(|key| client.get(key)));
+        let read = assert_not_delayed(cluster, reads, short).await?;
+        assert_eq!(read, vec![Some(blob(600_000)); 6]);
+
+        let mut watch = client.watch(map.version());
+        map.insert(6, blob(2_000_000)).await?;
+        let changed = assert_not_delayed(cluster, watch.next(), short).await;
+        assert_eq!(changed.unwrap()?.changes.len(), 1);
+
+        // The streams of cancelled reads remain usable, also on the member's own node.
+        let local = Blobs::builder(&member, MAP).client().await?;
+        for client in [&client, &local] {
+            for _ in 0..5 {
+                timeout(SECOND / 10, client.get(&6)).await;
+            }
+            assert_eq!(client.get(&0).await?, Some(blob(600_000)));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_client_retains_its_lease_during_a_large_read_that_is_sent_once() {
+    run(1, async |cluster| {
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
+        let builder = |node| Leases::<u32, Bytes>::builder(node, "leases").with_config(durable());
+        let leases = builder(&member).online_writer().await?;
+        let _held = try_join_all((0..100).map(|key| leases.acquire(key, blob(50_000)))).await?;
+        limit_bandwidth(cluster, &["a"]);
+        let client = builder(&node).client().await?;
+        let lease = client.acquire(100, Bytes::new()).await?;
+        let before = cluster.control().bytes_sent("a");
+        let short = async || assert!(client.get(&100).await.unwrap().is_some());
+        let read = assert_not_delayed(cluster, client.range(..100, usize::MAX), short).await?;
+        assert_eq!(read.len(), 100);
+        assert!(lease.is_held());
+        let sent = cluster.control().bytes_sent("a") - before;
+        assert!(sent < 5_750_000, "the member has sent {sent} bytes");
         Ok(())
     });
 }

@@ -1,0 +1,195 @@
+//! Sends the result of a read on the stream that fits its size.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use smalti_base::sync::IgnorePoison;
+use smalti_consensus::clients::{
+    FRAGMENT_LEN, GatewayMessage, GatewayRefusal, RESULT_STREAMS, ResultParts,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::ClientProtocol;
+use super::server::queue;
+use crate::connections::LinkError;
+use crate::connections::link::LinkSender;
+use crate::groups::api::service::RemoteOutput;
+use crate::groups::{ServiceError, ServiceResult};
+use crate::runtime::BoxFuture;
+use crate::runtime::coop::cooperate;
+
+/// The number of short results that the reads of one client can queue.
+const QUEUED_RESULTS_MAX: usize = 64;
+
+/// A complete result for the stream of reads.
+pub(super) struct ShortResult {
+    pub(super) id: u64,
+    pub(super) parts: ResultParts,
+    pub(super) result: ServiceResult,
+}
+
+/// The receiving ends of [`ResultPaths`], which the task of the link owns.
+pub(super) struct ResultInbox {
+    pub(super) short: mpsc::Receiver<ShortResult>,
+    /// The reads whose long results are ending. The link takes them before the client's next
+    /// message, because the client may replace a read as soon as it has the result.
+    pub(super) ended: mpsc::UnboundedReceiver<u64>,
+}
+
+/// The paths from the reads of one client to that client.
+pub(super) struct ResultPaths {
+    short: mpsc::Sender<ShortResult>,
+    ended: mpsc::UnboundedSender<u64>,
+    /// See [`ReadContext::turn`](crate::groups::ReadContext::turn).
+    turns: Arc<Semaphore>,
+    /// The unused streams for long results, least recently used first, with one permit for each.
+    idle: Mutex<VecDeque<LinkSender<ClientProtocol>>>,
+    permits: Arc<Semaphore>,
+    long_messages: AtomicU64,
+}
+
+impl ResultPaths {
+    pub(super) fn new(streams: VecDeque<LinkSender<ClientProtocol>>) -> (Arc<Self>, ResultInbox) {
+        let (short_sender, short) = mpsc::channel(QUEUED_RESULTS_MAX);
+        let (ended_sender, ended) = mpsc::unbounded_channel();
+        let paths = Self {
+            short: short_sender,
+            ended: ended_sender,
+            turns: Arc::new(Semaphore::new(RESULT_STREAMS)),
+            permits: Arc::new(Semaphore::new(streams.len())),
+            idle: Mutex::new(streams),
+            long_messages: AtomicU64::new(0),
+        };
+        (Arc::new(paths), ResultInbox { short, ended })
+    }
+
+    pub(super) fn is_sending_long(&self) -> bool {
+        self.permits.available_permits() < RESULT_STREAMS
+    }
+
+    pub(super) fn long_messages(&self) -> u64 {
+        self.long_messages.load(Ordering::Relaxed)
+    }
+}
+
+/// A stream for long results, while one result uses it.
+struct UsedStream {
+    sender: LinkSender<ClientProtocol>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Sends one result. If it is dropped early, the client ignores the parts that it has sent.
+pub(super) struct ResultWriter {
+    id: u64,
+    paths: Arc<ResultPaths>,
+    parts: ResultParts,
+    turn: Option<OwnedSemaphorePermit>,
+    stream: Option<UsedStream>,
+}
+
+impl ResultWriter {
+    /// Creates the writer for the read `id`, whose result starts with `parts`.
+    pub(super) const fn new(id: u64, paths: Arc<ResultPaths>, parts: ResultParts) -> Self {
+        Self {
+            id,
+            paths,
+            parts,
+            turn: None,
+            stream: None,
+        }
+    }
+
+    /// Writes the pending parts of a long result, and returns its stream.
+    async fn write_parts(&mut self) -> Result<&mut LinkSender<ClientProtocol>, LinkError> {
+        let paths = &self.paths;
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            none => {
+                let permit = paths.permits.clone().acquire_owned().await;
+                let sender = paths.idle.lock().ignore_poison().pop_front();
+                none.insert(UsedStream {
+                    sender: sender.expect("each permit has a stream"),
+                    _permit: permit.expect("the semaphore is never closed"),
+                })
+            }
+        };
+        while let Some(message) = self.parts.pop(self.id) {
+            if stream.sender.unsent() >= FRAGMENT_LEN {
+                stream.sender.flush().await?;
+                // Writing to a stream does not yield to the other tasks.
+                cooperate().await;
+            }
+            queue(&mut stream.sender, &message)?;
+            paths.long_messages.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(&mut stream.sender)
+    }
+
+    async fn finish_long(&mut self, end: &GatewayMessage) -> Result<(), LinkError> {
+        let id = self.id;
+        let paths = self.paths.clone();
+        let sender = self.write_parts().await?;
+        // The link may have ended.
+        let _ = paths.ended.send(id);
+        queue(sender, end)?;
+        sender.flush().await
+    }
+
+    /// Sends the rest of the result, and its end.
+    pub(super) async fn finish(mut self, mut result: ServiceResult) {
+        let id = self.id;
+        if self.parts.is_long() {
+            let end = end_of(id, result);
+            if matches!(end, GatewayMessage::Answered(..)) && self.finish_long(&end).await.is_ok() {
+                return;
+            }
+            self.parts = ResultParts::default();
+            result = Err(ServiceError::Unavailable);
+        }
+        let parts = std::mem::take(&mut self.parts);
+        // The link may have ended.
+        let _ = self
+            .paths
+            .short
+            .send(ShortResult { id, parts, result })
+            .await;
+    }
+}
+
+impl RemoteOutput for ResultWriter {
+    fn turn(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.turn = self.paths.turns.clone().acquire_owned().await.ok() })
+    }
+
+    fn send(&mut self, part: Bytes) -> BoxFuture<'_, Result<(), ServiceError>> {
+        self.parts.push(part);
+        Box::pin(async {
+            if self.parts.is_long() {
+                let written = self.write_parts().await;
+                written.map_err(|_| ServiceError::Unavailable)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+impl Drop for ResultWriter {
+    fn drop(&mut self) {
+        // The permit is released only after its stream has returned.
+        if let Some(UsedStream { sender, _permit }) = self.stream.take() {
+            self.paths.idle.lock().ignore_poison().push_back(sender);
+        }
+    }
+}
+
+/// Returns the message that ends the read `id`.
+pub(super) fn end_of(id: u64, result: ServiceResult) -> GatewayMessage {
+    match result {
+        Ok(version) => GatewayMessage::Answered(id, Ok(version)),
+        Err(ServiceError::Invalid(reason)) => GatewayMessage::Answered(id, Err(reason.into())),
+        // The client repeats its reads at another member.
+        Err(ServiceError::Unavailable) => GatewayMessage::Refused(GatewayRefusal::Unavailable),
+    }
+}
