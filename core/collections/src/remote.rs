@@ -180,13 +180,6 @@ impl ElementTypes {
         Self { empty, key, value }
     }
 
-    /// Returns whether the collection is a table of leases.
-    #[must_use]
-    pub fn has_leases(&self) -> bool {
-        let any: &dyn Any = &*self.empty;
-        any.is::<LeaseTable>()
-    }
-
     /// Returns whether `command` may acquire or extend a lease, as opposed to revoking one.
     #[must_use]
     pub fn may_hold_leases(&self, command: &[u8]) -> bool {

@@ -17,6 +17,7 @@ use smalti_consensus::events::{
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::LogError;
 use super::member::check_key;
@@ -123,10 +124,14 @@ impl<E: Datum> OutputConsumerBuilder<E> {
 
     /// Sets the first message. The default is [`Start::Now`].
     ///
-    /// If the builder comes from an open log, or from a group that has been online, `Start::Now`
-    /// includes every message that is appended after [`build`](Self::build). Otherwise, the
-    /// consumer starts when it has [subscribed](crate::streams::StreamConditions::subscribed) to a
-    /// member, and its position is empty until then.
+    /// `Start::Now` and [`Start::Last`] refer to the end of the log. For every kind of handle, that
+    /// end is fixed by the time that the consumer has first
+    /// [subscribed](crate::streams::StreamConditions::subscribed), and the consumer receives every
+    /// message that is appended afterwards. Until then, its position can be empty.
+    ///
+    /// If the builder comes from a member that has been online, for example from `online_writer`,
+    /// [`build`](Self::build) already fixes the start. That does not apply to a client, or to a
+    /// `writer` that is still joining.
     ///
     /// With [`Start::After`], the consumer checks that the group still has the history that the
     /// position belongs to. An empty position starts with the oldest retained message.
@@ -150,8 +155,9 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     ///
     /// The serving member scans all messages from the [start](Self::start) on, and compares their
     /// keys without decoding them. The [position](Consumer::position) advances over the skipped
-    /// messages, so a consumer that resumes there does not scan them again. [`Start::Last`] and
-    /// [`ConsumerEvent::Lagged`] count all messages, including those with other keys.
+    /// messages, so a consumer that resumes there does not scan them again. Between matches, the
+    /// position can be 2 s old. [`Start::Last`] and [`ConsumerEvent::Lagged`] count all messages,
+    /// including those with other keys.
     ///
     /// # Examples
     /// ```no_run
@@ -193,9 +199,14 @@ impl<E: Datum> OutputConsumerBuilder<E> {
 
     /// Creates the consumer, which waits for a member of the group in the background.
     ///
+    /// Await `consumer.when().subscribed()` before you cause the messages that the consumer must
+    /// receive, because its [start](Self::start) may not be fixed earlier.
+    ///
     /// # Errors
     /// - [`LogError::Open`] if a key is empty or does not match the write verifier, or if the node
-    ///   is shutting down.
+    ///   is shutting down. Its kind is [`LimitExceeded`](crate::ErrorKind::LimitExceeded) if the
+    ///   node already has 2,048 consumers of logs and outputs. The slot of a dropped consumer
+    ///   becomes free in the background.
     /// - [`LogError::ForeignPosition`] if the start position belongs to another log.
     /// - [`KeyTooLong`](super::LogRefusal::KeyTooLong) if the filter exceeds 256 bytes, and
     ///   [`LogError::UnsupportedFilter`] if the consumer has a filter but reads no log.
@@ -205,6 +216,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
     /// let consumer = log.consumer().build()?;
     /// consumer.when().subscribed().await?;
+    /// log.append("the consumer receives this message".to_owned()).await?;
     /// # Ok(()) }
     /// ```
     pub fn build(self) -> Result<Consumer<E>, LogError> {
@@ -230,6 +242,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         if let EventStart::At(start) = start {
             position.set(key, to_producer_position(start));
         }
+        let slot = EventClient::reserve(&groups)?;
         let streams = groups.streams();
         let (consumer, feed) = streams.feed(stream, &name, position, self.skips_undecodable);
         if feed.close.is_cancelled() {
@@ -240,6 +253,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             feed,
             name,
             is_subscribed: false,
+            _slot: slot,
         };
         worker.spawn();
         Ok(consumer)
@@ -305,6 +319,7 @@ struct OutputWorker {
     /// The group's name in logs.
     name: Name,
     is_subscribed: bool,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl OutputWorker {
