@@ -155,6 +155,7 @@ classify! {
         | Self::NotInConflict
         | Self::InConflict
         | Self::UnknownConsumerGroup | Self::NoDeadLetters | Self::UnknownKey
+        | Self::NotPending | Self::OffsetOutOfRange
         | Self::NotMissing | Self::NotPoisoned
         | Self::Passive
         | Self::NotWaiting => FailedPrecondition,

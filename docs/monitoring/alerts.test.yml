@@ -30,7 +30,7 @@ tests:
             exp_annotations:
               summary: Group orders cannot serve on any node
               description: "Reason: quorum_lost. `smalti inspect` reports the affected nodes and the remedy."
-  - name: dead letters and a stalled consumer group raise alerts, and a busy one does not
+  - name: dead letters, a failing message and a stalled consumer group raise alerts, and a busy one does not
     interval: 1m
     input_series:
       - series: smalti_log_next_offset{job="shop", instance="shop-0", group="orders"}
@@ -41,7 +41,18 @@ tests:
         values: 5+10x40
       - series: smalti_consumer_group_dead_letters{job="shop", instance="shop-0", group="orders", consumer_group="busy"}
         values: 0 1+0x40
+      - series: smalti_consumer_group_highest_attempt{job="shop", instance="shop-0", group="orders", consumer_group="busy"}
+        values: 2+0x40
+      - series: smalti_consumer_group_highest_attempt{job="shop", instance="shop-0", group="orders", consumer_group="stalled"}
+        values: 1+1x40
     alert_rule_test:
+      - eval_time: 20m
+        alertname: SmaltiMessageKeepsFailing
+        exp_alerts:
+          - exp_labels: { severity: warn, job: shop, group: orders, consumer_group: stalled }
+            exp_annotations:
+              summary: A message of log orders keeps failing in consumer group stalled
+              description: "`smalti inspect` shows its offset. Repair the workers, or run `smalti log reject`."
       - eval_time: 30m
         alertname: SmaltiConsumerGroupIsStalled
         exp_alerts:

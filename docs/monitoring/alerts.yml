@@ -70,6 +70,14 @@ groups:
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} of log {{ $labels.group }} has dead letters"
           description: List them with `smalti log dead-letters`, and requeue or drop them.
+      - alert: SmaltiMessageKeepsFailing
+        expr: max by (job, group, consumer_group) (smalti_consumer_group_highest_attempt) >= 10
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: "A message of log {{ $labels.group }} keeps failing in consumer group {{ $labels.consumer_group }}"
+          description: "`smalti inspect` shows its offset. Repair the workers, or run `smalti log reject`."
       - alert: SmaltiConsumerGroupIsStalled
         expr: |
           min by (job, group, consumer_group) (min_over_time(smalti_consumer_group_lag[15m])) > 0

@@ -58,7 +58,8 @@ pub(crate) fn operator_command(
         _ => return Ok(None),
     };
     let log = ExportedLog::find(groups, group).ok_or(OperationRefused::UnknownConsumerGroup)?;
-    let mut known = log.stats().consumer_groups.into_iter();
+    let stats = log.stats();
+    let mut known = stats.consumer_groups.into_iter();
     let found = known.find(|(name, _)| UniqueId::from(&**name) == id);
     let (name, _) = found.ok_or(OperationRefused::UnknownConsumerGroup)?;
     let state = log.shared.state();
@@ -82,6 +83,16 @@ pub(crate) fn operator_command(
             LogControl::DiscardWaiting(found.ok_or(OperationRefused::UnknownKey)?.clone())
         }
         ConsumerGroupChange::Delete => LogControl::Delete,
+        ConsumerGroupChange::RejectPending { offset } if state.is_pending(&name, offset) => {
+            LogControl::RejectPending(offset)
+        }
+        ConsumerGroupChange::RejectPending { .. } => return Err(OperationRefused::NotPending),
+        ConsumerGroupChange::Move { offset } => {
+            if !(stats.offsets.start..=stats.offsets.end).contains(&offset) {
+                return Err(OperationRefused::OffsetOutOfRange);
+            }
+            LogControl::Move(offset)
+        }
     };
     let command = LogOperation::Control(String::from(&*name), control);
     let mut commands = CommandsBuilder::default();

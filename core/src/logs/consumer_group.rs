@@ -84,6 +84,67 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
             .map(drop)
     }
 
+    /// Moves the consumer group `name` to `offset`, in order to repeat or to skip messages.
+    ///
+    /// The consumer group forgets its progress, and delivers all messages from `offset` on, each
+    /// starting with its first attempt. Its workers stay joined. Its dead letters remain, and are
+    /// delivered to the workers only if they are [requeued](Self::requeue_dead_letters).
+    ///
+    /// Deliveries resume once those in flight have ended. An acknowledgement of such a delivery
+    /// does not complete its message.
+    ///
+    /// # Errors
+    /// - [`LogRefusal::OffsetOutOfRange`] if `offset` is neither retained nor the next offset.
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group does not exist.
+    /// - [`LogError::Command`] if no quorum commits the change in time. It may still take effect.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the consumer group may still be moved.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// // Repeats the last ten messages.
+    /// let offsets = log.offsets().await?;
+    /// let offset = offsets.end.saturating_sub(10).max(offsets.start);
+    /// log.move_consumer_group("mailer", offset).await?;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("seek", "reset", "rewind"))]
+    pub async fn move_consumer_group(&self, name: &str, offset: u64) -> Result<(), LogError> {
+        let control = LogControl::Move(offset);
+        self.member.control(name, control).await.map(drop)
+    }
+
+    /// Turns the pending message at `offset` into a dead letter of the consumer group `name`.
+    ///
+    /// If a worker holds the message, it becomes a dead letter when that delivery ends without an
+    /// acknowledgement.
+    ///
+    /// # Errors
+    /// - [`LogRefusal::NotPending`] if the message is not [pending](ConsumerStatus::pending).
+    /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group does not exist.
+    /// - [`LogError::Command`] if no quorum commits the change in time. It may still take effect.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may still be rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
+    /// let status = log.consumer_group_status("mailer").await?;
+    /// if let Some(offset) = status.highest_attempt_offset
+    ///     && status.highest_attempt > 100
+    /// {
+    ///     log.reject_pending("mailer", offset).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn reject_pending(&self, name: &str, offset: u64) -> Result<(), LogError> {
+        let control = LogControl::RejectPending(offset);
+        self.member.control(name, control).await.map(drop)
+    }
+
     /// Returns the progress of the consumer group `name`. The read is linearizable.
     ///
     /// # Errors
@@ -236,7 +297,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
 /// use std::time::Duration;
 ///
 /// let builder = log.consumer_group("mailer").with_ack_timeout(Duration::from_secs(10));
-/// let mut worker = builder.with_max_deliveries(3).join().await?;
+/// let mut worker = builder.with_max_pending(100).join().await?;
 /// # Ok(()) }
 /// ```
 #[must_use = "the consumer group is not joined until `join` is awaited"]
@@ -256,8 +317,13 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         self
     }
 
-    /// Sets the number of deliveries after which a message becomes a dead letter. The default is
-    /// 10, with which the [backoff](LogDelivery::retry) spans four minutes.
+    /// Sets the number of deliveries after which a message becomes a dead letter, regardless of how
+    /// they have ended.
+    ///
+    /// By default, failed attempts are unlimited, and a message becomes a dead letter after ten
+    /// deliveries that were lost in a crash or a timeout. This limit replaces that rule. **With a
+    /// limit, a worker that always fails turns valid messages into dead letters,** and so does a
+    /// long outage of a dependency.
     pub const fn with_max_deliveries(mut self, deliveries: u32) -> Self {
         self.settings.max_deliveries = Some(deliveries);
         self
@@ -306,8 +372,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
         self.open(Queue::Messages).await
     }
 
-    /// Joins the consumer group as a dead-letter handler, which receives the messages that were not
-    /// acknowledged after their last delivery.
+    /// Joins the consumer group as a dead-letter handler, which receives the messages that were
+    /// rejected or have reached the [limit](Self::with_max_deliveries) on their deliveries.
     ///
     /// A dead letter is delivered again, with a backoff and without a limit, until a handler
     /// acknowledges it. Like [`join`](Self::join), this method creates the consumer group if it

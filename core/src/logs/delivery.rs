@@ -62,9 +62,10 @@ impl<T> LogDelivery<T> {
     ///
     /// The method waits through a lost quorum. An acknowledgement after the timeout also counts,
     /// but another member may already have received the message. If the consumer group was deleted
-    /// and created again, the acknowledgement applies to the new consumer group. It has no effect
+    /// and created again, the acknowledgement can apply to the new consumer group. It has no effect
     /// if this delivery was [retried](Self::retry) or [rejected](Self::reject), or if the log has
-    /// changed its generation since the delivery, for example in a recovery.
+    /// changed its generation since the delivery, for example in a recovery. If the consumer group
+    /// has been [moved](super::Log::move_consumer_group) since, it only ends the delivery.
     ///
     /// # Errors
     /// - [`LogRefusal::UnknownConsumerGroup`] if the consumer group has been deleted.
@@ -86,12 +87,14 @@ impl<T> LogDelivery<T> {
         self.state.clone().send(LogControl::Acknowledge(claimed))
     }
 
-    /// Ends this delivery, so that the message is delivered again after a backoff. After the last
-    /// delivery, the message becomes a dead letter instead.
+    /// Ends this delivery, so that the message is delivered again after a backoff.
     ///
-    /// The backoff starts at 1 s, and doubles with each attempt up to 60 s. The message then
-    /// precedes new messages, and avoids this node while a node at which it has not failed is
-    /// active.
+    /// The backoff starts at 0.5 s, doubles with each attempt up to 30 s, and is shortened by a
+    /// jitter of up to a quarter. The nodes at which the message has failed wait twice as long.
+    ///
+    /// The attempts are unlimited unless the consumer group has a
+    /// [limit](super::ConsumerGroupBuilder::with_max_deliveries). A message that always fails
+    /// blocks its key and the retention, so [`reject`](Self::reject) it.
     ///
     /// The method waits through a lost quorum. If the delivery has already ended, for example with
     /// a timeout, the method succeeds without an effect.
@@ -116,7 +119,8 @@ impl<T> LogDelivery<T> {
     }
 
     /// Ends this delivery like [`retry`](Self::retry), with `delay` instead of the backoff. The
-    /// delay is limited to one year.
+    /// delay is limited to one year. The nodes at which the message has failed wait for the same
+    /// time again, but for at least 0.5 s and at most 30 s.
     ///
     /// # Errors
     /// Fails under the same conditions as [`retry`](Self::retry).
@@ -267,22 +271,15 @@ impl DeliveryState {
         self.held.lock().ignore_poison()
     }
 
-    /// Records that the application has begun to end the delivery.
-    fn decide(&self) {
-        let workers = &self.consumer.workers;
-        let now = workers.runtime.now();
-        workers.lock().client.decide(now, &mut self.held());
-    }
-
     fn fail(&self) {
         self.has_failed.store(true, Ordering::Relaxed);
-        self.decide();
+        self.held().decide();
     }
 
     /// Returns the delivery to acknowledge. An acknowledgement of a whole batch must not complete
     /// the messages that the application has retried or rejected.
     pub(super) fn succeed(&self) -> Option<Claimed> {
-        self.decide();
+        self.held().decide();
         (!self.has_failed.load(Ordering::Relaxed)).then_some(self.claimed)
     }
 

@@ -276,7 +276,7 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
             logs().map(|(log, it)| ([("group", log)], value(it))),
         )?;
     }
-    let gauges: [Gauge<ConsumerStatus>; 4] = [
+    let gauges: [Gauge<ConsumerStatus>; 5] = [
         (
             "consumer_group_lag",
             "Messages that are neither acknowledged nor dead letters.",
@@ -296,6 +296,11 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
             "consumer_group_dead_letters",
             "Messages that no worker could process.",
             |it| it.dead_letters,
+        ),
+        (
+            "consumer_group_highest_attempt",
+            "The highest number of attempts of a pending message.",
+            |it| it.highest_attempt.into(),
         ),
     ];
     let values = |value: fn(&ConsumerStatus) -> u64| {

@@ -366,10 +366,14 @@ mod log_worker {
         }
     }
 
-    async fn send_mail(mail: &str) -> Result<(), ()> {
+    async fn send_mail(mail: &str) -> std::io::Result<()> {
         tokio::task::yield_now().await;
         progress();
-        if mail.ends_with('7') { Err(()) } else { Ok(()) }
+        match mail.chars().last() {
+            Some('3') => Err(ErrorKind::InvalidInput.into()),
+            Some('7') => Err(ErrorKind::TimedOut.into()),
+            _ => Ok(()),
+        }
     }
 
     #[test]

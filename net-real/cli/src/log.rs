@@ -56,6 +56,32 @@ pub(crate) enum LogCommand {
     ///
     /// Example: smalti log drop log:orders billing 17
     Drop(DeadLetterSelection),
+    /// Turn a pending message into a dead letter
+    ///
+    /// `smalti inspect` shows the offset of a message that keeps failing. If a worker holds the
+    /// message, it becomes a dead letter when that delivery ends without an acknowledgement.
+    ///
+    /// Example: smalti log reject log:orders billing 17
+    Reject {
+        #[command(flatten)]
+        of: ConsumerGroupSelection,
+
+        /// The offset of the message
+        offset: u64,
+    },
+    /// Move a consumer group to an offset
+    ///
+    /// The consumer group forgets its progress, and delivers all messages from the offset on. Its
+    /// workers stay joined, and its dead letters remain.
+    ///
+    /// Example: smalti log move log:orders billing 290
+    Move {
+        #[command(flatten)]
+        of: ConsumerGroupSelection,
+
+        /// The offset of the next message to deliver
+        offset: u64,
+    },
     /// Print the key for which the most messages wait
     ///
     /// The command prints nothing if no message waits for its key in the consumer group.
@@ -123,7 +149,10 @@ impl LogCommand {
             | Self::BlockingKey { arguments, .. } => &arguments.observer,
             Self::Retention { arguments, .. } => &arguments.observer,
             Self::Requeue(it) | Self::Drop(it) => &it.of.arguments.observer,
-            Self::Discard { of, .. } | Self::DeleteConsumerGroup(of) => &of.arguments.observer,
+            Self::Reject { of, .. }
+            | Self::Move { of, .. }
+            | Self::Discard { of, .. }
+            | Self::DeleteConsumerGroup(of) => &of.arguments.observer,
         }
     }
 
@@ -147,6 +176,8 @@ impl LogCommand {
             Self::Retention { arguments, change } => (arguments, Action::Retention(change)),
             Self::Requeue(it) => it.of.with(ConsumerGroupAction::Requeue(it.offsets)),
             Self::Drop(it) => it.of.with(ConsumerGroupAction::Drop(it.offsets)),
+            Self::Reject { of, offset } => of.with(ConsumerGroupAction::Reject(offset)),
+            Self::Move { of, offset } => of.with(ConsumerGroupAction::Move(offset)),
             Self::Discard { of, key } => of.with(ConsumerGroupAction::Discard(key)),
             Self::DeleteConsumerGroup(of) => of.with(ConsumerGroupAction::Delete),
         };

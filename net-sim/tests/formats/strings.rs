@@ -33,7 +33,6 @@ const PLAIN_STRINGS: &[&str] = &[
     "Step::Compare.path",
     "StoredTable.last_ids",
     "ValueKind::Text",
-    "WorkerUpdate.waits_in",
     "log availability",
 ];
 

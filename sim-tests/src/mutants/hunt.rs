@@ -61,8 +61,6 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SnapshotTurnIgnored
         | Mutant::DownloadSpaceUnchecked
         | Mutant::RestoreSpaceUnchecked
-        | Mutant::FailedNodeNotAvoided
-        | Mutant::EarlyAttemptRestricts
         | Mutant::SessionOutlivesTtl
         | Mutant::ReceivedMessagesRequestedAgain
         | Mutant::BatchAppliedInPart
@@ -228,6 +226,12 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff
         | Mutant::FirstLossIsSuspect
+        | Mutant::FailedNodeNotAvoided
+        | Mutant::FailureCountsAsLoss
+        | Mutant::PoisonPrecedesBacklog
+        | Mutant::RejectionReleasesKey
+        | Mutant::MoveSkipsDrain
+        | Mutant::AckSurvivesMove
         | Mutant::KeyOrderIgnored
         | Mutant::RetryFollowsBacklog
         | Mutant::LateAckReleasesKey

@@ -77,7 +77,7 @@ pub(super) struct DynamicGroups {
     /// not lost their state since. The removal of a listed server then excuses nothing.
     have_synced: Cell<bool>,
     /// Whether no group can be created until an operator has corrected the bootstrap list (W2).
-    pub(super) is_creation_blocked: Cell<bool>,
+    is_creation_blocked: Cell<bool>,
 }
 
 impl DynamicGroups {

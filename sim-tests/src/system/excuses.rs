@@ -68,13 +68,6 @@ pub(super) const NO_BOOTSTRAP_PEER: Excuse = Excuse {
     limit_ppm: 30_000,
 };
 
-pub(super) const SICK_LEADER: Excuse = Excuse {
-    name: "a sick worker on the leader was avoided",
-    basis: "open defect: A sick worker on the leader delays each message by 31 s",
-    out_of: None,
-    limit_ppm: 50_000,
-};
-
 pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     name: "the files of a deleted group were not audited",
     basis: "a group that requires tickets has no passive member",
@@ -99,7 +92,6 @@ pub(super) const ALL: &[Excuse] = &[
     FEW_COPIES,
     NO_BOOTSTRAP_PEER,
     UNAUDITED_FILES,
-    SICK_LEADER,
     STALE_DNS,
 ];
 

@@ -51,7 +51,7 @@ use self::operations::DeploymentOperations;
 use self::paths::PathFaults;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
-use self::workloads::{Feature, intrusion, outages, space};
+use self::workloads::{Feature, intrusion, space};
 use crate::values::seed_hash_order;
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
@@ -146,8 +146,6 @@ pub(crate) fn can_detect(seed: u64, mutant: Mutant) -> bool {
         Mutant::ReceivedMessagesRequestedAgain => Feature::Streams,
         Mutant::WatchEndsBeforeTarget => Feature::Map,
         Mutant::MessageIdExpiresEarly | Mutant::FilterSkipsMatch => Feature::Log,
-        Mutant::FailedNodeNotAvoided => Feature::Workers,
-        Mutant::EarlyAttemptRestricts => Feature::Outage,
         _ => return true,
     };
     setup.features.contains(&required)
@@ -167,7 +165,6 @@ fn simulation(run: &SystemRun) -> Simulation {
                 lasting::COVERAGE,
                 intrusion::COVERAGE,
                 space::COVERAGE,
-                outages::COVERAGE,
             ]
             .concat(),
         )

@@ -281,14 +281,7 @@ pub(super) async fn run_operator(
         }
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
         if run.has_operator.get() && run.roll(10) == 0 {
-            let is_allowed = |operation: Operation| {
-                // The other workloads abandon a new group that cannot be created (W2).
-                let opens_late = |it: &Feature| matches!(it, Feature::Workers | Feature::Outage);
-                let needs_creation = run.dynamic.is_creation_blocked.get()
-                    && run.setup.features.iter().any(opens_late);
-                (operation == Operation::Create && needs_creation)
-                    || (may_be_needed && is_justified(run))
-            };
+            let is_allowed = || may_be_needed && is_justified(run);
             let remedies = remedies(run, network, is_allowed);
             run.remedies.borrow_mut().extend(remedies);
         }
@@ -322,7 +315,7 @@ const fn removal(group: &GroupMetrics, reason: &Unavailable) -> Operation {
 fn remedies(
     run: &SystemRun,
     network: &Network,
-    is_allowed: impl Fn(Operation) -> bool,
+    is_allowed: impl Fn() -> bool,
 ) -> impl Iterator<Item = OperatorCommand> {
     let groups = network.metrics().read().groups.into_iter();
     groups.filter_map(move |group| {
@@ -345,7 +338,7 @@ fn remedies(
             },
             _ => return None,
         };
-        if stage.is_none_or(|it| it == Stage::Established) && !is_allowed(operation) {
+        if stage.is_none_or(|it| it == Stage::Established) && !is_allowed() {
             return None;
         }
         let credentials = match &*group.name {

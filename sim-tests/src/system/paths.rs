@@ -22,12 +22,6 @@ pub(super) struct LossyPath {
 }
 
 impl SystemRun {
-    /// Sets the faults of all paths. A path that was lossy retains its own settings otherwise.
-    pub(super) fn set_all_links(&self, control: &Control, links: LinkFaults) {
-        control.links(links);
-        self.set_lossy_paths(control, links);
-    }
-
     fn set_lossy_paths(&self, control: &Control, links: LinkFaults) {
         for LossyPath { from, to } in &*self.lossy_paths.borrow() {
             control.path(from.as_str(), to.as_str(), links);

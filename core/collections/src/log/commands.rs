@@ -1,6 +1,5 @@
 //! The commands of a log other than appends, and their replies.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -49,7 +48,8 @@ pub type ConsumerId = u64;
 pub struct ConsumerSettings {
     /// The time within which a delivery must be acknowledged.
     pub ack_timeout: Option<Duration>,
-    /// The number of deliveries after which a message becomes a dead letter.
+    /// The number of deliveries after which a message becomes a dead letter. By default, only lost
+    /// deliveries count.
     pub max_deliveries: Option<u32>,
     /// The maximum number of messages that are in flight, or wait for a retry or for a worker.
     pub max_pending: Option<u32>,
@@ -60,7 +60,7 @@ pub struct ConsumerSettings {
 pub enum Queue {
     /// The messages of the log.
     Messages,
-    /// The messages that were not acknowledged after their last delivery.
+    /// The messages that were rejected, or have reached the limit on their deliveries.
     DeadLetters,
 }
 
@@ -87,6 +87,8 @@ pub struct Claimed {
     /// The offset of the message.
     pub offset: u64,
     pub(super) update: UpdateId,
+    /// The number of moves of the consumer group before the delivery.
+    pub(super) moves: u64,
 }
 
 /// A copy of a message, with which a dead letter survives retention.
@@ -133,6 +135,10 @@ pub enum LogControl {
     RequeueDeadLetters(Range<u64>),
     /// Completes the dead letters at these offsets.
     DropDeadLetters(Range<u64>),
+    /// Turns the pending message at this offset into a dead letter.
+    RejectPending(u64),
+    /// Makes the consumer group continue at this offset.
+    Move(u64),
 }
 
 /// The deliveries that a node returns without an acknowledgement.
@@ -182,9 +188,6 @@ pub(super) struct WorkerUpdate {
     pub(super) releases: Vec<Release>,
     #[serde(deserialize_with = "bounded_list::vec::<_, _, CLAIMS_MAX>")]
     pub(super) requests: Vec<ClaimRequest>,
-    /// The queues in which the node waits for a message.
-    #[serde(deserialize_with = "bounded_list::set::<_, _, QUEUES_MAX>")]
-    pub(super) waits_in: BTreeSet<QueueName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,11 +215,16 @@ impl WorkerCommand {
 /// The result of one request for messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// The offset and the attempt of each delivery, and the time within which they must end.
-    Messages(
-        #[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")] Vec<(u64, u32)>,
-        Duration,
-    ),
+    /// The consumer group has delivered messages, or had none for the node.
+    Messages {
+        /// The offset and the attempt of each delivery.
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, BATCH_MAX>")]
+        messages: Vec<(u64, u32)>,
+        /// The time within which the deliveries must end.
+        ack_timeout: Duration,
+        /// The number of times that the consumer group has been moved.
+        moves: u64,
+    },
     /// The consumer group has skipped this many messages instead of delivering any.
     Missed(u64),
     /// The consumer group does not exist.
@@ -225,7 +233,7 @@ pub enum Grant {
 
 fn decode_grants<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Grant>, D::Error> {
     bounded_list::nested(from, CLAIMS_MAX + BATCH_MAX, |grant| match grant {
-        Grant::Messages(messages, _) => messages.len(),
+        Grant::Messages { messages, .. } => messages.len(),
         Grant::Missed(_) | Grant::UnknownGroup => 1,
     })
 }
@@ -300,12 +308,23 @@ pub enum LogRefusal {
         "the log has the maximum of {IDS_MAX} ids; retry later, or shorten the duplicate window"
     )]
     TooManyIds,
+    /// The message is complete, is a dead letter, waits for its key, or has not been reached.
+    #[error("the consumer group has no pending message at this offset")]
+    NotPending,
+    /// A consumer group cannot be moved to an offset outside the retained messages.
+    #[error("the offset must be between {first} and {end}")]
+    OffsetOutOfRange {
+        /// The offset of the oldest retained message.
+        first: u64,
+        /// The offset of the next message.
+        end: u64,
+    },
 }
 
 smalti_base::classify! {
     type LogRefusal {
         Self::TooManyProducers | Self::TooManyConsumerGroups | Self::TooManyIds => LimitExceeded,
-        Self::ProducerExpired | Self::KeyNotPending => FailedPrecondition,
+        Self::ProducerExpired | Self::KeyNotPending | Self::NotPending => FailedPrecondition,
         _ => InvalidInput,
     }
 }

@@ -6,15 +6,16 @@
 //!                                                +---- delayed <----+ retry, timeout or crash
 //! ```
 //!
-//! Three rules govern the retries:
+//! Four rules govern the retries:
 //! 1. A failed message waits for its backoff, and then precedes new messages.
-//! 2. A message avoids the nodes at which it has failed, while another node is active.
-//! 3. A message whose deliveries were lost is suspect, and a node holds one such message at a time.
+//! 2. The nodes at which a message has failed wait longer, so other nodes have a head start.
+//! 3. After its tenth attempt, a message is delivered only if no other one is ready.
+//! 4. A message that has lost many deliveries is suspect, and a node holds one such message at a
+//!    time.
 //!
-//! Rules 2 and 3 consider a failure only once the message has used half of its attempts.
-//!
-//! After its last delivery, a message frees its key and runs the same cycle as a dead letter.
+//! A dead letter frees its key, and runs the same cycle in a second queue.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -39,10 +40,29 @@ const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The number of dead letters at which a consumer group receives no new messages.
 const DEAD_LETTERS_MAX: usize = 65_536;
 
-/// The delay before a failed message is delivered again. With the default of ten deliveries, the
-/// last one starts four minutes after the first.
+/// The delay before a failed message is delivered again.
 const RETRY_BACKOFF: Backoff =
-    Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60));
+    Backoff::exponential(Duration::from_millis(500), Duration::from_secs(30));
+
+/// The number of lost deliveries after which a message becomes a dead letter by default.
+const LOST_MAX: u32 = 10;
+
+/// The number of attempts after which a message no longer precedes new messages.
+const PREFERRED_ATTEMPTS: u32 = 10;
+
+/// The maximum number of nodes at which a message remembers to have failed. Nodes can restart with
+/// new ids, so the set would otherwise be unbounded.
+const FAILED_NODES_MAX: usize = 8;
+
+const OPERATOR_REASON: &str = "an operator rejected the message";
+
+/// Returns the backoff after the failure of `attempt`. The jitter of up to a quarter spreads the
+/// retries after an outage, and is the same on all members.
+fn backoff(offset: u64, attempt: u32) -> Duration {
+    let full = RETRY_BACKOFF.nth(attempt.saturating_sub(1));
+    let hash = (offset ^ u64::from(attempt) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    full - full * (hash >> 56) as u32 / 1_024
+}
 
 /// The reason why a delivery ends without an acknowledgement.
 #[derive(Clone, Copy, Debug)]
@@ -65,19 +85,68 @@ pub(super) struct Recipient {
     pub(super) accepts_suspect: bool,
 }
 
+/// The messages that a queue can admit next.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum NewMessages {
+    None,
+    /// A node must first read their keys.
+    Keyed,
+    /// A claim admits up to this many.
+    Unkeyed(u64),
+}
+
 /// The holder of a message that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DeliveryOwner {
     pub(super) update: UpdateId,
     pub(super) consumer: ConsumerId,
+    pub(super) node: PeerId,
+    /// The number of moves of the consumer group before the delivery.
+    pub(super) moves: u64,
 }
 
-/// The properties of a message that determine when and where it is delivered.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The order in which ready messages are delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Priority {
+    Retry,
+    New,
+    /// The message has had this many attempts, and at least [`PREFERRED_ATTEMPTS`]. Such messages
+    /// take turns, so that those which always fail do not starve one that has met a long outage.
+    Deferred(u32),
+}
+
+/// The properties of a ready message that determine when and where it is delivered.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Placement {
+    priority: Priority,
     is_suspect: bool,
-    is_retry: bool,
-    failed_at: BTreeSet<PeerId>,
+    /// The nodes that must not receive the message yet.
+    avoided: BTreeSet<PeerId>,
+}
+
+impl Placement {
+    const fn is_deferred(&self) -> bool {
+        matches!(self.priority, Priority::Deferred(_))
+    }
+}
+
+/// The position of a message in its cycle. Each stage but the first lasts `until` a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Stage {
+    Ready,
+    InFlight {
+        owner: DeliveryOwner,
+        until: Duration,
+    },
+    Backoff {
+        until: Duration,
+        /// The length of the next stage.
+        head_start: Duration,
+    },
+    /// The message is ready only for the nodes at which it has not failed.
+    HeadStart {
+        until: Duration,
+    },
 }
 
 /// The event that has turned a message into a dead letter.
@@ -96,12 +165,47 @@ struct PendingMessage {
     attempts: u32,
     /// The number of lost deliveries.
     lost: u32,
-    placement: Placement,
-    /// Whether an earlier delivery was acknowledged while the current one was in flight.
+    failed_at: BTreeSet<PeerId>,
+    priority: Priority,
+    is_suspect: bool,
+    /// Whether the message is forgotten when its delivery ends, because an earlier delivery was
+    /// acknowledged or the consumer group was moved.
     is_complete: bool,
-    owner: Option<DeliveryOwner>,
-    /// The end of the delivery or of the backoff.
-    deadline: Option<Duration>,
+    /// Whether an operator has rejected the message during its delivery.
+    is_rejected: bool,
+    stage: Stage,
+}
+
+impl PendingMessage {
+    const fn owner(&self) -> Option<DeliveryOwner> {
+        match self.stage {
+            Stage::InFlight { owner, .. } => Some(owner),
+            _ => None,
+        }
+    }
+
+    const fn deadline(&self) -> Option<Duration> {
+        match self.stage {
+            Stage::Ready => None,
+            Stage::InFlight { until, .. }
+            | Stage::Backoff { until, .. }
+            | Stage::HeadStart { until } => Some(until),
+        }
+    }
+
+    /// Returns `None` unless the message is ready for some node.
+    fn placement(&self) -> Option<Placement> {
+        let avoided = match self.stage {
+            Stage::Ready => BTreeSet::new(),
+            Stage::HeadStart { .. } => self.failed_at.clone(),
+            Stage::InFlight { .. } | Stage::Backoff { .. } => return None,
+        };
+        Some(Placement {
+            priority: self.priority,
+            is_suspect: self.is_suspect,
+            avoided,
+        })
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,14 +215,14 @@ pub(super) struct ConsumerGroup {
     /// The deadline for which that timer is set.
     armed: Option<Duration>,
     pub(super) ack_timeout: Duration,
-    max_deliveries: u32,
+    max_deliveries: Option<u32>,
     max_pending: u32,
+    /// The number of times that the consumer group has been moved.
+    pub(super) moves: u64,
     pub(super) next: u64,
     pub(super) unreadable: u64,
     messages: BTreeMap<u64, PendingMessage>,
     pub(super) keys: KeyQueues,
-    /// The nodes that held a delivery or waited for one, as of the last update of their session.
-    active: [BTreeMap<SessionId, PeerId>; 2],
     dead_letters: BTreeMap<u64, LastFailure>,
     /// The copies of the messages that are or were dead letters.
     pub(super) copies: BTreeMap<u64, StoredMessage>,
@@ -140,7 +244,6 @@ impl ConsumerGroup {
         Self {
             timer,
             ack_timeout: Duration::from_secs(30),
-            max_deliveries: 10,
             max_pending: 4_096,
             next,
             ..Self::default()
@@ -150,7 +253,7 @@ impl ConsumerGroup {
     pub(super) fn configure(&mut self, settings: ConsumerSettings) {
         let ack_timeout = settings.ack_timeout.unwrap_or(self.ack_timeout);
         self.ack_timeout = ack_timeout.clamp(ACK_TIMEOUT_MIN, TIME_MAX);
-        self.max_deliveries = settings.max_deliveries.unwrap_or(self.max_deliveries);
+        self.max_deliveries = settings.max_deliveries.or(self.max_deliveries);
         self.max_pending = settings.max_pending.unwrap_or(self.max_pending);
     }
 
@@ -160,8 +263,29 @@ impl ConsumerGroup {
         self.messages.len().saturating_sub(self.dead_letters.len()) as u64
     }
 
+    fn pending_message(&self, offset: u64) -> Option<&PendingMessage> {
+        let message = self.messages.get(&offset);
+        message.filter(|it| it.queue == Queue::Messages && !it.is_complete)
+    }
+
+    pub(super) fn is_pending(&self, offset: u64) -> bool {
+        self.pending_message(offset).is_some()
+    }
+
+    /// Returns whether deliveries from before a move are in flight. No others are in that case.
+    fn is_draining(&self) -> bool {
+        let first = self.in_flight[Queue::Messages as usize].first();
+        let owner = first.and_then(|(.., offset)| self.owner(*offset));
+        owner.is_some_and(|it| it.moves != self.moves)
+    }
+
     /// Returns the progress, if the log's next offset is `end`.
     pub(super) fn status(&self, end: u64) -> ConsumerStatus {
+        let pending = self.held.iter().filter_map(|offset| {
+            let attempts = self.pending_message(*offset)?.attempts;
+            (attempts > 0).then_some((attempts, Reverse(*offset)))
+        });
+        let highest = pending.max();
         ConsumerStatus {
             next: self.next,
             pending: self.pending(),
@@ -169,6 +293,8 @@ impl ConsumerGroup {
             lag: end.saturating_sub(self.next) + self.pending() + self.keys.waiting(),
             dead_letters: self.dead_letters.len() as u64,
             unreadable: self.unreadable,
+            highest_attempt: highest.map_or(0, |(attempts, _)| attempts),
+            highest_attempt_offset: highest.map(|(_, offset)| offset.0),
         }
     }
 
@@ -206,7 +332,7 @@ impl ConsumerGroup {
 
     /// Returns the number of further messages that may become pending.
     pub(super) fn room(&self) -> u64 {
-        if self.dead_letters.len() < DEAD_LETTERS_MAX {
+        if self.dead_letters.len() < DEAD_LETTERS_MAX && !self.is_draining() {
             u64::from(self.max_pending).saturating_sub(self.pending())
         } else {
             0
@@ -221,60 +347,43 @@ impl ConsumerGroup {
             .any(|it| it.range(suspects.clone()).next().is_some())
     }
 
-    fn has_messages(&self, queue: Queue) -> bool {
-        match queue {
-            Queue::Messages => self.pending() > 0,
-            Queue::DeadLetters => !self.dead_letters.is_empty(),
-        }
+    /// Returns whether a worker holds a message.
+    pub(super) fn is_in_use(&self) -> bool {
+        !self.in_flight[Queue::Messages as usize].is_empty()
     }
 
-    pub(super) fn has_workers(&self) -> bool {
-        !self.active[Queue::Messages as usize].is_empty()
-    }
-
-    /// Returns the ready messages that `node` may receive.
+    /// Returns the ready messages that `recipient` may receive.
     fn claimable(
         &self,
         queue: Queue,
         recipient: Recipient,
     ) -> impl Iterator<Item = (&Placement, &BTreeSet<u64>)> {
-        let active = &self.active[queue as usize];
+        let is_paused = queue == Queue::Messages && self.is_draining();
         self.ready[queue as usize].iter().filter(move |(it, _)| {
-            // Liveness: a worker that fails fast is always idle, and would otherwise take most
-            // retries and use up their attempts.
-            let avoids = it.failed_at.contains(&recipient.node)
-                && active.values().any(|other| !it.failed_at.contains(other));
-            !avoids && (recipient.accepts_suspect || !it.is_suspect)
+            !is_paused
+                && !it.avoided.contains(&recipient.node)
+                && (recipient.accepts_suspect || !it.is_suspect)
         })
     }
 
-    /// Returns the number of messages that a node should claim. `unkeyed` is the number of new
-    /// messages that need no admission.
-    pub(super) fn available(
-        &self,
-        queue: Queue,
-        recipient: Recipient,
-        session: Option<SessionId>,
-        unkeyed: u64,
-    ) -> u64 {
-        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| {
-            if it.is_suspect {
-                1
-            } else {
-                offsets.len() as u64
-            }
+    /// Returns the number of messages that a node should claim.
+    pub(super) fn available(&self, queue: Queue, recipient: Recipient, new: NewMessages) -> u64 {
+        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| match new {
+            // Liveness: keys are read only for a worker that lacks messages.
+            NewMessages::Keyed if it.is_deferred() => 0,
+            _ if it.is_suspect => 1,
+            _ => offsets.len() as u64,
         };
-        let new = unkeyed.min(self.room()) * u64::from(queue == Queue::Messages);
-        // A waiting node becomes active by claiming. That matters only while a message can fail,
-        // so the workers of an empty queue cause no writes.
-        let is_active = session.is_some_and(|it| self.active[queue as usize].contains_key(&it));
-        let must_claim = !is_active && self.has_messages(queue);
-        (self.claimable(queue, recipient).map(len).sum::<u64>() + new).max(must_claim.into())
+        let ready: u64 = self.claimable(queue, recipient).map(len).sum();
+        match new {
+            NewMessages::Unkeyed(count) => ready + count.min(self.room()),
+            NewMessages::Keyed | NewMessages::None => ready,
+        }
     }
 
     /// Returns the owner of a delivery that is in flight.
     pub(super) fn owner(&self, offset: u64) -> Option<DeliveryOwner> {
-        self.messages.get(&offset)?.owner
+        self.messages.get(&offset)?.owner()
     }
 
     /// Returns the messages of `queue` that are in flight in `session`.
@@ -284,58 +393,40 @@ impl ConsumerGroup {
         owned.map(|(.., offset)| *offset)
     }
 
-    /// Records whether the node of `session` waits in `queue`, and returns whether it is active.
-    pub(super) fn set_waiting(
-        &mut self,
-        session: SessionId,
-        node: PeerId,
-        queue: Queue,
-        is_waiting: bool,
-    ) -> bool {
-        let is_active = (is_waiting && self.has_messages(queue))
-            || self.owned_by(session, queue).next().is_some();
-        if is_active {
-            self.active[queue as usize].insert(session, node)
-        } else {
-            self.active[queue as usize].remove(&session)
-        };
-        is_active
-    }
-
     // ---- Moving messages ----
 
     /// Adds a message to the indexes that its fields determine.
     fn insert(&mut self, offset: u64, message: PendingMessage) {
         let queue = message.queue as usize;
-        let placement = &message.placement;
-        if let Some(owner) = message.owner {
-            self.in_flight[queue].insert((owner.update.session, placement.is_suspect, offset));
+        if let Some(owner) = message.owner() {
+            self.in_flight[queue].insert((owner.update.session, message.is_suspect, offset));
         }
-        match message.deadline {
-            Some(deadline) => self.deadlines.insert((deadline, offset)),
-            None => self.ready[queue]
-                .entry(placement.clone())
-                .or_default()
-                .insert(offset),
-        };
+        if let Some(deadline) = message.deadline() {
+            self.deadlines.insert((deadline, offset));
+        }
+        if let Some(placement) = message.placement() {
+            let ready = self.ready[queue].entry(placement).or_default();
+            ready.insert(offset);
+        }
         self.messages.insert(offset, message);
     }
 
-    /// Undoes [`insert`](Self::insert), and ends the message's delivery or backoff.
+    /// Undoes [`insert`](Self::insert).
     fn take(&mut self, offset: u64) -> Option<PendingMessage> {
-        let mut message = self.messages.remove(&offset)?;
+        let message = self.messages.remove(&offset)?;
         let queue = message.queue as usize;
-        let placement = &message.placement;
-        if let Some(owner) = message.owner.take() {
-            self.in_flight[queue].remove(&(owner.update.session, placement.is_suspect, offset));
+        if let Some(owner) = message.owner() {
+            self.in_flight[queue].remove(&(owner.update.session, message.is_suspect, offset));
         }
-        if let Some(deadline) = message.deadline.take() {
+        if let Some(deadline) = message.deadline() {
             self.deadlines.remove(&(deadline, offset));
-        } else if let Some(ready) = self.ready[queue].get_mut(placement)
+        }
+        if let Some(placement) = message.placement()
+            && let Some(ready) = self.ready[queue].get_mut(&placement)
             && ready.remove(&offset)
             && ready.is_empty()
         {
-            self.ready[queue].remove(placement);
+            self.ready[queue].remove(&placement);
         }
         Some(message)
     }
@@ -353,10 +444,12 @@ impl ConsumerGroup {
             key,
             attempts: 0,
             lost: 0,
-            placement: Placement::default(),
+            failed_at: BTreeSet::new(),
+            priority: Priority::New,
+            is_suspect: false,
             is_complete: false,
-            owner: None,
-            deadline: None,
+            is_rejected: false,
+            stage: Stage::Ready,
         };
         self.held.insert(offset);
         self.insert(offset, message);
@@ -371,7 +464,9 @@ impl ConsumerGroup {
 
     /// Adds the next message. The group must have [room](Self::room).
     pub(super) fn admit(&mut self, config: &Config, key: Option<MessageKey>) {
-        if !(key.as_ref()).is_some_and(|key| self.keys.is_discarded(key, self.next)) {
+        let is_discarded = (key.as_ref()).is_some_and(|key| self.keys.is_discarded(key, self.next));
+        // A consumer group that was moved back can reach its own dead letters.
+        if !is_discarded && !self.dead_letters.contains_key(&self.next) {
             // Safety: only one message of a key may be in flight, or a redelivery could overwrite
             // the effect of a later message.
             self.enqueue(self.next, key.filter(|_| !mutant!(config, KeyOrderIgnored)));
@@ -402,41 +497,35 @@ impl ConsumerGroup {
     ) -> Vec<(u64, u32)> {
         let queue = request.queue;
         let limit = request.limit as usize;
-        let mut candidates = Vec::new();
-        for (placement, offsets) in self.claimable(queue, recipient) {
-            // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
-            let is_new = !placement.is_retry || mutant!(config, RetryFollowsBacklog);
-            let rank = |offset: &u64| (!placement.is_suspect, is_new, *offset);
-            candidates.extend(offsets.iter().take(limit).map(rank));
-        }
-        candidates.sort_unstable();
-        // A suspect message has a batch to itself.
-        let limit = match candidates.first() {
-            Some((false, ..)) => 1,
-            _ => limit,
-        };
-        let mut offsets = Vec::from_iter(candidates.into_iter().take(limit).map(|it| it.2));
+        let (deferred, preferred): (Vec<_>, Vec<_>) = self
+            .claimable(queue, recipient)
+            .partition(|(it, _)| it.is_deferred());
+        let deferred = DeliveryBatch::select(deferred, limit).offsets;
+        let DeliveryBatch { mut offsets, limit } = DeliveryBatch::select(preferred, limit);
         while offsets.len() < limit
             && queue == Queue::Messages
             && unkeyed.contains(&self.next)
             && self.room() > 0
             && self.is_readable(self.next, context)
         {
-            offsets.push(self.next);
+            let offset = self.next;
             self.admit(config, None);
+            offsets.extend(self.is_pending(offset).then_some(offset));
+        }
+        if offsets.is_empty() {
+            offsets = deferred;
         }
         offsets.retain(|offset| self.is_readable(*offset, context));
         offsets.sort_unstable();
-        let deadline = context.elapsed.saturating_add(self.ack_timeout);
+        let until = context.elapsed.saturating_add(self.ack_timeout);
         let deliver = |offset| {
             let mut message = self.take(offset)?;
-            // The message has failed at all active nodes, so it visits each of them again.
-            if message.placement.failed_at.contains(&recipient.node) {
-                message.placement.failed_at.clear();
+            // Liveness: if the message remembered all nodes, none would have a head start.
+            if message.failed_at.contains(&owner.node) {
+                message.failed_at.clear();
             }
             message.attempts = message.attempts.saturating_add(1);
-            message.owner = Some(owner);
-            message.deadline = Some(deadline);
+            message.stage = Stage::InFlight { owner, until };
             let attempt = message.attempts;
             self.insert(offset, message);
             Some((offset, attempt))
@@ -487,9 +576,17 @@ impl ConsumerGroup {
         let Some(message) = self.messages.get_mut(&claimed.offset) else {
             return;
         };
+        let owner = message.owner().map(|it| it.update);
+        // Safety: the message must be processed again after a move.
+        if claimed.moves != self.moves
+            && owner != Some(claimed.update)
+            && !mutant!(config, AckSurvivesMove)
+        {
+            return;
+        }
         // Safety: another worker is still processing the message, so the next message of its key
         // must wait.
-        let is_redelivered = message.owner.is_some_and(|it| it.update != claimed.update);
+        let is_redelivered = owner.is_some_and(|it| it != claimed.update);
         if is_redelivered && message.key.is_some() && !mutant!(config, LateAckReleasesKey) {
             message.is_complete = true;
         } else {
@@ -499,19 +596,14 @@ impl ConsumerGroup {
 
     /// Restarts the timeout of a message that is in flight.
     pub(super) fn extend(&mut self, offset: u64, now: Duration) {
-        let owner = self.owner(offset);
-        let extended = Some(now.saturating_add(self.ack_timeout));
-        // Safety: the worker relies on the old deadline, even if the timeout has been lowered.
-        let deadline = self
-            .messages
-            .get(&offset)
-            .and_then(|it| it.deadline)
-            .max(extended);
-        if let Some(mut message) = self.take(offset) {
-            message.owner = owner;
-            message.deadline = deadline;
-            self.insert(offset, message);
+        let Some(mut message) = self.take(offset) else {
+            return;
+        };
+        if let Stage::InFlight { until, .. } = &mut message.stage {
+            // Safety: the worker relies on the old deadline, even if the timeout has been lowered.
+            *until = now.saturating_add(self.ack_timeout).max(*until);
         }
+        self.insert(offset, message);
     }
 
     /// Ends the delivery of a message that is in flight, without an acknowledgement.
@@ -522,68 +614,150 @@ impl ConsumerGroup {
         end: DeliveryEnd<'_>,
         context: ApplyContext,
     ) {
-        let session = self.owner(offset).map(|owner| owner.update.session);
-        let Some(mut message) = self.take(offset) else {
+        let Some(owner) = self.owner(offset) else {
             return;
         };
+        let mut message = self.take(offset).expect("a message with an owner exists");
         if message.is_complete {
             return self.forget(offset, message.key);
         }
+        let limit = self.max_deliveries.unwrap_or(LOST_MAX);
+        match end {
+            DeliveryEnd::Returned => message.attempts = message.attempts.saturating_sub(1),
+            DeliveryEnd::Lost(_) => {
+                message.lost = message.lost.saturating_add(1);
+                // Liveness: a message that crashes its node would otherwise turn the messages that
+                // are in flight with it into dead letters. Most crashes have other causes, and must
+                // not make the redelivery serial.
+                let has_lost_many = message.lost >= limit.min(LOST_MAX).div_ceil(2)
+                    || mutant!(config, FirstLossIsSuspect);
+                message.is_suspect = has_lost_many && !mutant!(config, SuspectsDeliveredTogether);
+            }
+            DeliveryEnd::Failed(..) | DeliveryEnd::Rejected(_) => {}
+        }
+        // Liveness: a worker that fails fast is always idle, so it would use up any limit on the
+        // attempts of valid messages.
+        let counts_failures = self.max_deliveries.is_some() || mutant!(config, FailureCountsAsLoss);
+        let counted = if counts_failures {
+            message.attempts
+        } else {
+            message.lost
+        };
+        let reason = match end {
+            _ if message.queue == Queue::DeadLetters => None,
+            DeliveryEnd::Rejected(reason) => Some(reason),
+            _ if message.is_rejected => Some(OPERATOR_REASON),
+            DeliveryEnd::Failed(reason, _) | DeliveryEnd::Lost(reason) => {
+                (counted >= limit).then_some(reason)
+            }
+            DeliveryEnd::Returned => None,
+        };
+        if let Some(reason) = reason {
+            return self.add_dead_letter(offset, message, reason, context);
+        }
         let earlier = self.dead_letters.get(&offset).map_or(0, |it| it.attempts);
-        let backoff = RETRY_BACKOFF.nth(message.attempts.saturating_sub(earlier).saturating_sub(1));
-        let (reason, mut delay) = match end {
+        let attempt = message.attempts.saturating_sub(earlier);
+        let backoff = backoff(offset, attempt);
+        let (delay, head_start) = match end {
             DeliveryEnd::Returned => {
-                message.attempts = message.attempts.saturating_sub(1);
+                message.stage = Stage::Ready;
                 return self.insert(offset, message);
             }
-            DeliveryEnd::Failed(reason, delay) => (reason, delay.unwrap_or(backoff)),
-            DeliveryEnd::Rejected(reason) => (reason, backoff),
-            DeliveryEnd::Lost(reason) => {
-                message.lost = message.lost.saturating_add(1);
-                (reason, Duration::ZERO)
-            }
+            DeliveryEnd::Lost(_) => (Duration::ZERO, backoff),
+            DeliveryEnd::Failed(_, Some(delay)) => (
+                delay.min(TIME_MAX),
+                delay.clamp(RETRY_BACKOFF.nth(0), RETRY_BACKOFF.max()),
+            ),
+            DeliveryEnd::Failed(_, None) | DeliveryEnd::Rejected(_) => (backoff, backoff),
         };
-        let node = session.and_then(|it| self.active[message.queue as usize].get(&it));
-        let placement = &mut message.placement;
-        placement.is_retry = true;
-        // Liveness: a brief outage fails the whole backlog, which would then wait for the nodes
-        // with the fewest workers. The last attempt always follows a late one, so it is protected.
-        let is_late = message.attempts.saturating_mul(2) >= self.max_deliveries
-            || mutant!(config, EarlyAttemptRestricts);
-        // Liveness: a message that crashes its node would otherwise use up the attempts of other
-        // messages. Most crashes have other causes, and must not make the redelivery serial.
-        let has_one_left = message.attempts.saturating_add(1) >= self.max_deliveries;
-        let tolerated = u32::from(!has_one_left && !mutant!(config, FirstLossIsSuspect));
-        placement.is_suspect =
-            is_late && message.lost > tolerated && !mutant!(config, SuspectsDeliveredTogether);
-        // A node that has crashed once and returns must be able to continue with its messages.
-        let has_failed = !matches!(end, DeliveryEnd::Lost(_)) || placement.is_suspect;
-        let is_avoided = is_late && has_failed && !mutant!(config, FailedNodeNotAvoided);
-        placement.failed_at.extend(node.filter(|_| is_avoided));
-        let is_last =
-            message.attempts >= self.max_deliveries || matches!(end, DeliveryEnd::Rejected(_));
-        if message.queue == Queue::Messages && is_last {
-            message.queue = Queue::DeadLetters;
-            delay = Duration::ZERO;
-            placement.failed_at.clear();
-            let failure = LastFailure {
-                attempts: message.attempts,
-                time: context.timestamp,
-                reason: to_reason(reason),
-            };
-            self.dead_letters.insert(offset, failure);
-            if self.copies.contains_key(&offset) {
-                self.held.remove(&offset)
-            } else {
-                self.uncopied.insert(offset)
-            };
-            self.free_key(message.key.clone());
+        // Liveness: a few messages that always fail would otherwise occupy a worker forever.
+        let is_deferred = attempt >= PREFERRED_ATTEMPTS && !mutant!(config, PoisonPrecedesBacklog);
+        message.priority = if is_deferred {
+            Priority::Deferred(attempt)
+        } else if mutant!(config, RetryFollowsBacklog) {
+            Priority::New
+        } else {
+            // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
+            Priority::Retry
+        };
+        if message.failed_at.len() >= FAILED_NODES_MAX {
+            message.failed_at.clear();
         }
-        // Liveness: without a delay, a brief outage of a dependency would use up all attempts.
-        if !delay.is_zero() && !mutant!(config, RetryWithoutBackoff) {
-            message.deadline = Some(context.elapsed.saturating_add(delay.min(TIME_MAX)));
+        // Liveness: the leader's workers win every claim, so a sick one would starve the message.
+        if !mutant!(config, FailedNodeNotAvoided) {
+            message.failed_at.insert(owner.node);
         }
+        // Without a delay, the workers would repeat their attempts throughout an outage.
+        message.stage = if delay.is_zero() || mutant!(config, RetryWithoutBackoff) {
+            let until = context.elapsed.saturating_add(head_start);
+            Stage::HeadStart { until }
+        } else {
+            let until = context.elapsed.saturating_add(delay);
+            Stage::Backoff { until, head_start }
+        };
         self.insert(offset, message);
+    }
+
+    /// Inserts a message that was [taken](Self::take) as a dead letter, and frees its key.
+    fn add_dead_letter(
+        &mut self,
+        offset: u64,
+        mut message: PendingMessage,
+        reason: &str,
+        context: ApplyContext,
+    ) {
+        message.queue = Queue::DeadLetters;
+        message.failed_at.clear();
+        message.priority = Priority::New;
+        message.stage = Stage::Ready;
+        let failure = LastFailure {
+            attempts: message.attempts,
+            time: context.timestamp,
+            reason: to_reason(reason),
+        };
+        self.dead_letters.insert(offset, failure);
+        if self.copies.contains_key(&offset) {
+            self.held.remove(&offset)
+        } else {
+            self.uncopied.insert(offset)
+        };
+        self.free_key(message.key.clone());
+        self.insert(offset, message);
+    }
+
+    /// Turns a [pending](Self::is_pending) message into a dead letter.
+    pub(super) fn reject(&mut self, config: &Config, offset: u64, context: ApplyContext) {
+        let Some(mut message) = self.take(offset) else {
+            return;
+        };
+        // Safety: the next message of the key must wait while a worker processes this one.
+        if message.owner().is_some() && !mutant!(config, RejectionReleasesKey) {
+            message.is_rejected = true;
+            self.insert(offset, message);
+        } else {
+            self.add_dead_letter(offset, message, OPERATOR_REASON, context);
+        }
+    }
+
+    /// Forgets all messages but the dead letters, and continues at `offset`.
+    pub(super) fn move_to(&mut self, config: &Config, offset: u64) {
+        self.moves += 1;
+        self.next = offset;
+        self.keys = KeyQueues::default();
+        self.copies.retain(|it, _| self.messages.contains_key(it));
+        let pending = self.messages.iter();
+        let pending = pending.filter(|(_, it)| it.queue == Queue::Messages);
+        for offset in Vec::from_iter(pending.map(|(offset, _)| *offset)) {
+            match self.messages.get_mut(&offset) {
+                // Safety: the consumer group drains its deliveries first, or two workers could
+                // process the same key.
+                Some(message) if message.owner().is_some() && !mutant!(config, MoveSkipsDrain) => {
+                    message.is_complete = true;
+                    message.key = None;
+                }
+                _ => self.complete(offset),
+            }
+        }
     }
 
     /// Stores the payload of a dead letter, which then no longer limits the retention. Returns
@@ -609,9 +783,12 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns a dead letter to the workers, with all of its attempts.
+    /// Returns a dead letter to the workers, which start again with its first attempt.
     pub(super) fn requeue(&mut self, offset: u64) {
-        if self.dead_letters.remove(&offset).is_some()
+        if offset >= self.next {
+            // The consumer group was moved back, and delivers the message when it gets there.
+            self.complete(offset);
+        } else if self.dead_letters.remove(&offset).is_some()
             && let Some(message) = self.take(offset)
         {
             self.uncopied.remove(&offset);
@@ -621,7 +798,7 @@ impl ConsumerGroup {
 
     // ---- The timer ----
 
-    /// Ends the deliveries and the backoffs whose deadline has passed.
+    /// Ends the deliveries, the backoffs and the head starts whose deadline has passed.
     pub(super) fn expire(&mut self, config: &Config, context: ApplyContext) {
         self.armed = None;
         while let Some(&(deadline, offset)) = self.deadlines.first()
@@ -631,7 +808,14 @@ impl ConsumerGroup {
             if self.owner(offset).is_some() {
                 let end = DeliveryEnd::Lost("the delivery timed out");
                 self.release(config, offset, end, context);
-            } else if let Some(message) = self.take(offset) {
+            } else if let Some(mut message) = self.take(offset) {
+                message.stage = match message.stage {
+                    // Liveness: a timer that fires late must not use up the head start.
+                    Stage::Backoff { head_start, .. } => Stage::HeadStart {
+                        until: context.elapsed.saturating_add(head_start),
+                    },
+                    _ => Stage::Ready,
+                };
                 self.insert(offset, message);
             }
         }
@@ -649,5 +833,31 @@ impl ConsumerGroup {
             let set = context.set_timer(self.timer, deadline.saturating_sub(context.elapsed));
             set.expect("a log has only one timer for each consumer group");
         }
+    }
+}
+
+/// The ready messages of one claim.
+struct DeliveryBatch {
+    offsets: Vec<u64>,
+    /// The number of messages up to which new ones may be added.
+    limit: usize,
+}
+
+impl DeliveryBatch {
+    /// Selects the first messages of `ready`. A suspect message has a batch to itself.
+    fn select(ready: Vec<(&Placement, &BTreeSet<u64>)>, limit: usize) -> Self {
+        let mut candidates = Vec::new();
+        for (placement, offsets) in ready {
+            let rank = |offset: &u64| (placement.priority, !placement.is_suspect, *offset);
+            candidates.extend(offsets.iter().take(limit).map(rank));
+        }
+        candidates.sort_unstable();
+        if let Some(&(_, false, suspect)) = candidates.first() {
+            let offsets = vec![suspect];
+            return Self { offsets, limit: 1 };
+        }
+        candidates.retain(|(_, is_ordinary, _)| *is_ordinary);
+        let offsets = Vec::from_iter(candidates.iter().take(limit).map(|(.., offset)| *offset));
+        Self { offsets, limit }
     }
 }

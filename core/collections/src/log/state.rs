@@ -15,7 +15,7 @@ use super::commands::{
     LogRefusal, NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId,
     WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate,
 };
-use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, Recipient};
+use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, NewMessages, Recipient};
 use super::ids::{IdHash, IdTable};
 use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, Deduplication, ProducerProgress, ProducerSequence};
@@ -186,7 +186,7 @@ impl LogState {
             let keys = [Some(MessageKey::new(key))];
             let mut spare = self.spare_waiting();
             let groups = self.groups.values_mut();
-            for group in groups.filter(|it| it.has_workers() || it.keys.waiting() == 0) {
+            for group in groups.filter(|it| it.is_in_use() || it.keys.waiting() == 0) {
                 admit(config, group, self.keyed_until, &mut spare, offset, &keys);
             }
             self.keyed_until = offset + 1;
@@ -200,7 +200,8 @@ impl LogState {
     /// that the command has requeued or dropped, or the microseconds of an extension.
     ///
     /// # Errors
-    /// Fails if the consumer group or the delivery does not exist, or if a limit is exceeded.
+    /// Fails if the consumer group, the delivery or the message does not exist, or if a limit is
+    /// exceeded.
     pub fn control(
         &mut self,
         config: &Config,
@@ -291,6 +292,20 @@ impl LogState {
             (LogControl::DropDeadLetters(offsets), Some(group)) => {
                 count = for_dead_letters(group, offsets, ConsumerGroup::complete);
             }
+            (LogControl::RejectPending(offset), Some(group)) => {
+                if !group.is_pending(offset) {
+                    return Err(LogRefusal::NotPending);
+                }
+                group.reject(config, offset, context);
+            }
+            (LogControl::Move(offset), Some(group)) => {
+                let first = context.first_retained(0);
+                let end = context.next_offset();
+                if !(first..=end).contains(&offset) {
+                    return Err(LogRefusal::OffsetOutOfRange { first, end });
+                }
+                group.move_to(config, offset);
+            }
         }
         self.finish(config, context);
         Ok(count)
@@ -334,7 +349,7 @@ impl LogState {
                     if is_due && !mutant!(config, DeliveryOutlivesSession) {
                         let end = DeliveryEnd::Lost("the worker's node failed or was unreachable");
                         self.release_all(config, id, end, context, |_| true);
-                        self.set_waiting(id, |_, _| false);
+                        self.sessions.remove(&id);
                     }
                 }
                 None
@@ -354,7 +369,6 @@ impl LogState {
             renewal,
             releases,
             requests,
-            waits_in,
         } = update;
         let Renewal {
             session, sequence, ..
@@ -371,8 +385,7 @@ impl LogState {
                 DeliveryEnd::Returned
             }
         };
-        // If unreceived deliveries counted as attempts, rollouts would turn healthy messages into
-        // dead letters.
+        // If unreceived deliveries counted as attempts, rollouts would use up a limit on them.
         let unreceived = returned(mutant!(config, UnreceivedDeliveryCounted));
         for release in releases {
             match release {
@@ -409,28 +422,15 @@ impl LogState {
             let end = returned(mutant!(config, ShutdownCountsAttempt));
             self.release_all(config, session, end, context, |_| true);
         }
-        let is_open = self.set_waiting(session, |name, queue| {
-            !renewal.closes && waits_in.iter().any(|it| (&*it.0, it.1) == (name, queue))
-        });
-        Some(WorkerReply { is_open, grants })
-    }
-
-    /// Records the queues in which a session's node waits, and removes the session unless the node
-    /// is active in a queue. Returns whether the session remains.
-    fn set_waiting(&mut self, session: SessionId, waits_in: impl Fn(&str, Queue) -> bool) -> bool {
-        let Some(node) = self.sessions.get(&session).map(|it| it.owner) else {
-            return false;
+        let holds_delivery = |group: &ConsumerGroup| {
+            let mut owned = QUEUES.iter().flat_map(|it| group.owned_by(session, *it));
+            owned.next().is_some()
         };
-        let mut is_active = false;
-        for (name, group) in &mut self.groups {
-            for queue in QUEUES {
-                is_active |= group.set_waiting(session, node, queue, waits_in(name, queue));
-            }
-        }
-        if !is_active {
+        let is_open = self.groups.values().any(holds_delivery);
+        if !is_open {
             self.sessions.remove(&session);
         }
-        is_active
+        Some(WorkerReply { is_open, grants })
     }
 
     fn grant(
@@ -448,21 +448,26 @@ impl LogState {
         if let missed @ 1.. = group.skip_missing(context) {
             return Grant::Missed(missed);
         }
-        let consumer = request.consumer;
-        let owner = DeliveryOwner { update, consumer };
+        let owner = DeliveryOwner {
+            update,
+            consumer: request.consumer,
+            node,
+            moves: group.moves,
+        };
         let recipient = Recipient {
             node,
             accepts_suspect,
         };
         let unkeyed = self.keyed_until..context.next_offset();
-        Grant::Messages(
-            group.claim(config, owner, request, recipient, unkeyed, context),
-            group.ack_timeout,
-        )
+        Grant::Messages {
+            messages: group.claim(config, owner, request, recipient, unkeyed, context),
+            ack_timeout: group.ack_timeout,
+            moves: group.moves,
+        }
     }
 
     /// Liveness: a node holds one suspect message at a time. A message that crashes its node would
-    /// otherwise use up the attempts of the messages that were in flight with it.
+    /// otherwise turn the messages that were in flight with it into dead letters.
     fn accepts_suspect(&self, session: Option<SessionId>) -> bool {
         session.is_none_or(|id| !self.groups.values().any(|it| it.has_suspect_in(id)))
     }
@@ -554,6 +559,13 @@ impl LogState {
         group.flat_map(|it| it.keys.iter().map(|(key, _)| key))
     }
 
+    /// Returns whether the message at `offset` is pending in the consumer group `name`.
+    #[must_use]
+    pub fn is_pending(&self, name: &str, offset: u64) -> bool {
+        let group = self.groups.get(name);
+        group.is_some_and(|group| group.is_pending(offset))
+    }
+
     /// Returns whether the consumer group `name` would admit a message without making it pending.
     #[must_use]
     pub fn would_wait(&self, name: &str, key: &MessageKey, offset: u64) -> bool {
@@ -597,13 +609,18 @@ impl LogState {
         end: u64,
     ) -> Option<u64> {
         let group = self.groups.get(name)?;
-        let is_unkeyed = group.next >= self.keyed_until;
-        let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
+        let new = match queue {
+            Queue::Messages if group.next >= self.keyed_until => {
+                NewMessages::Unkeyed(end.saturating_sub(group.next))
+            }
+            Queue::Messages if self.admission(name).is_some() => NewMessages::Keyed,
+            Queue::Messages | Queue::DeadLetters => NewMessages::None,
+        };
         let recipient = Recipient {
             node,
             accepts_suspect: self.accepts_suspect(session),
         };
-        Some(group.available(queue, recipient, session, unkeyed))
+        Some(group.available(queue, recipient, new))
     }
 
     /// Returns the messages that the consumer group `name` cannot deliver without their keys.

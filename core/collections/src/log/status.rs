@@ -66,6 +66,11 @@ pub struct ConsumerStatus {
     /// The total number of deliveries that have failed because the worker's node could not decode
     /// or read the message.
     pub unreadable: u64,
+    /// The highest number of attempts of a pending message, or zero if none has been delivered. A
+    /// number that continues to grow indicates a message that always fails.
+    pub highest_attempt: u32,
+    /// The offset of the oldest pending message with that number of attempts, if it is above zero.
+    pub highest_attempt_offset: Option<u64>,
 }
 
 /// A message that no worker could process.

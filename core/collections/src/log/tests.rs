@@ -4,6 +4,8 @@
 mod deduplication;
 mod keys;
 mod list_limits;
+mod operators;
+mod retries;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
@@ -186,25 +188,12 @@ impl TestLog {
             .unwrap();
     }
 
-    /// Fails all deliverable messages once, and waits for a backoff of up to 2 s.
-    fn fail_all(&mut self, worker: TestWorker) {
-        for delivery in self.recv(worker, 9) {
-            self.retry(delivery);
-        }
-        self.run(2 * SECOND);
-    }
-
+    /// Replaces a node with one that has a new id.
     fn crash(&mut self, node: usize) {
-        let config = self.config.clone();
-        let peer = PeerId::from_bytes([9; 32]);
-        self.nodes[node] = WorkerClient::new(config, peer, self.now.as_nanos() + (7 << 40));
-    }
-
-    /// Like [`crash`](Self::crash), but the node retains its id.
-    fn restart(&mut self, node: u8) {
-        let peer = PeerId::from_bytes([node; 32]);
-        let first_id = self.now.as_nanos() + (7 << 40);
-        self.nodes[usize::from(node)] = WorkerClient::new(self.config.clone(), peer, first_id);
+        let random = self.now.as_nanos() + (7 << 40);
+        let mut id = [9; 32];
+        id[..8].copy_from_slice(&random.to_le_bytes());
+        self.nodes[node] = WorkerClient::new(self.config.clone(), PeerId::from_bytes(id), random);
     }
 
     fn status(&self) -> ConsumerStatus {
@@ -301,7 +290,7 @@ fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
     log.nodes[0].remove(log.now, dropped.1);
     log.run(SECOND / 2);
     assert_eq!(log.offsets(other, 1), []);
-    log.run(SECOND);
+    log.run(SECOND / 2);
     assert_eq!(log.offsets(other, 1), [(0, 2)]);
     assert!(log.nodes[0].is_finished());
 }
@@ -348,125 +337,6 @@ fn a_session_outlives_its_ttl_while_its_node_runs() {
     assert!(log.state.sessions.is_empty(), "an idle node has no session");
 }
 
-fn the_defaults_survive_an_outage_of_a_minute(mut log: TestLog) {
-    let worker = log.join(0);
-    log.append(".");
-    let mut seconds = Vec::new();
-    for second in 0..70 {
-        for delivery in log.recv(worker, 1) {
-            seconds.push(second);
-            log.retry(delivery);
-        }
-        log.run(SECOND);
-    }
-    assert_eq!(
-        (seconds, log.status().dead_letters),
-        (vec![0, 1, 3, 7, 15, 31, 63], 0),
-        "retries back off"
-    );
-}
-
-/// The healthy node is idle at first, and then needs a minute for each job.
-fn a_message_avoids_the_node_at_which_it_has_failed(mut log: TestLog) {
-    let ack_timeout = Some(100 * SECOND);
-    log.configure(ConsumerSettings {
-        ack_timeout,
-        ..ConsumerSettings::default()
-    });
-    log.set_max_deliveries(2);
-    let sick = log.join(0);
-    let healthy = log.join(1);
-    log.nodes[1].request(healthy.1, 1);
-    log.append("..");
-    for delivery in log.recv(sick, 2) {
-        log.retry(delivery);
-    }
-    for offset in 0..2 {
-        log.run(2 * SECOND);
-        let delivery = log.recv(healthy, 1)[0];
-        log.run(60 * SECOND);
-        assert_eq!(log.offsets(sick, 2), [], "the retry waits for another node");
-        assert_eq!((delivery.claimed.offset, delivery.attempt), (offset, 2));
-        log.ack(delivery);
-    }
-}
-
-/// The healthy node is busy, so the sick one receives every attempt that the rules permit.
-#[test]
-fn one_sick_node_causes_no_dead_letter_with_any_number_of_attempts() {
-    // Each bit selects whether an attempt ends with a crash or with a retry.
-    let patterns = [0, u32::MAX, 0b01, 0b10, 0b1_0000];
-    for (max_deliveries, crashes) in [2, 3, 4, 5, 10]
-        .into_iter()
-        .flat_map(|max| patterns.map(|it| (max, it)))
-    {
-        let mut log = TestLog::new(None);
-        log.configure(ConsumerSettings {
-            ack_timeout: Some(1_000 * SECOND),
-            max_deliveries: Some(max_deliveries),
-            ..ConsumerSettings::default()
-        });
-        let healthy = log.join(1);
-        log.append("..");
-        log.recv(healthy, 1);
-        let mut sick = log.join(0);
-        while let [delivery] = log.recv(sick, 1)[..] {
-            if crashes & (1 << (delivery.attempt - 1)) == 0 {
-                let retry = LogControl::Retry(delivery.claimed, Some(Duration::ZERO));
-                log.control(retry).unwrap();
-            } else {
-                log.restart(0);
-                log.run(13 * SECOND);
-                sick = log.join(0);
-            }
-        }
-        let case = format!("{max_deliveries} attempts, crashes {crashes:#b}");
-        assert_eq!(log.status().dead_letters, 0, "{case}");
-        assert_eq!(log.recv(healthy, 1).len(), 1, "{case}");
-    }
-}
-
-fn only_late_failures_make_a_message_avoid_its_node(mut log: TestLog) {
-    let worker = log.join(0);
-    let busy = log.join(1);
-    log.append("..");
-    log.recv(busy, 1);
-    let mut attempts = 0;
-    while let [delivery] = log.recv(worker, 1)[..] {
-        attempts = delivery.attempt;
-        let retry = LogControl::Retry(delivery.claimed, Some(Duration::ZERO));
-        log.control(retry).unwrap();
-    }
-    assert_eq!(attempts, 5, "an early retry avoids no node");
-}
-
-#[test]
-fn a_message_returns_to_its_node_if_no_other_node_can_take_it() {
-    let stops: [fn(&mut TestLog, TestWorker); 3] = [
-        |log, other| log.nodes[1].cancel(log.now, other.1),
-        |log, _| log.crash(1),
-        |log, other| {
-            log.run(2 * SECOND);
-            let delivery = log.recv(other, 1)[0];
-            log.retry(delivery);
-        },
-    ];
-    for stop in stops {
-        let mut log = TestLog::new(None);
-        let worker = log.join(0);
-        let other = log.join(1);
-        log.set_max_deliveries(4);
-        log.append(".");
-        log.fail_all(worker);
-        let delivery = log.recv(worker, 1)[0];
-        assert_eq!(log.offsets(other, 1), []);
-        log.retry(delivery);
-        stop(&mut log, other);
-        log.run(13 * SECOND);
-        assert_eq!(log.recv(worker, 1).len(), 1);
-    }
-}
-
 fn a_retry_precedes_new_messages(mut log: TestLog) {
     let worker = log.join(0);
     log.append("aab.");
@@ -477,22 +347,7 @@ fn a_retry_precedes_new_messages(mut log: TestLog) {
     assert_eq!(log.offsets(worker, 1), [(2, 2)], "the retry comes first");
 }
 
-fn only_a_second_loss_makes_the_redelivery_serial(mut log: TestLog) {
-    log.set_max_deliveries(6);
-    log.append("....");
-    let failing = log.join(0);
-    log.fail_all(failing);
-    log.fail_all(failing);
-    for expected in [4, 4, 1] {
-        let worker = log.join(0);
-        let received = log.recv(worker, 4).len() + log.recv(worker, 4).len();
-        assert_eq!(received, expected, "a single crash is tolerated");
-        log.crash(0);
-        log.run(13 * SECOND);
-    }
-}
-
-fn only_late_losses_make_the_redelivery_serial(mut log: TestLog) {
+fn only_many_losses_make_the_redelivery_serial(mut log: TestLog) {
     log.append("....");
     for expected in [4, 4, 4, 4, 4, 1] {
         let worker = log.join(0);
@@ -501,22 +356,6 @@ fn only_late_losses_make_the_redelivery_serial(mut log: TestLog) {
         log.crash(0);
         log.run(13 * SECOND);
     }
-}
-
-#[test]
-fn a_restarted_node_receives_the_messages_of_its_crash() {
-    let mut log = TestLog::new(None);
-    let worker = log.join(0);
-    let busy = log.join(1);
-    log.set_max_deliveries(4);
-    log.append("....");
-    log.recv(busy, 1);
-    log.fail_all(worker);
-    log.recv(worker, 3);
-    log.restart(0);
-    log.run(13 * SECOND);
-    let worker = log.join(0);
-    assert_eq!(log.recv(worker, 9).len(), 3);
 }
 
 fn an_unreadable_message_returns_without_an_attempt(mut log: TestLog) {
@@ -704,7 +543,7 @@ fn a_dead_letter_survives_without_later_messages(mut log: TestLog) {
     assert_eq!(log.state.copy(0), None);
 }
 
-const RULES: [MutantTest<TestLog>; 19] = [
+const RULES: [MutantTest<TestLog>; 15] = [
     (
         Mutant::LapsedDeliveryKept,
         a_lapsed_delivery_returns_once_it_is_dropped,
@@ -732,8 +571,8 @@ const RULES: [MutantTest<TestLog>; 19] = [
     ),
     (
         Mutant::FirstLossIsSuspect,
-        only_a_second_loss_makes_the_redelivery_serial,
-        "a single crash is tolerated",
+        only_many_losses_make_the_redelivery_serial,
+        "early crashes are tolerated",
     ),
     (
         Mutant::CancelledDeliveryKept,
@@ -759,26 +598,6 @@ const RULES: [MutantTest<TestLog>; 19] = [
         Mutant::SuspectsDeliveredTogether,
         only_the_message_that_crashes_workers_dies,
         "only the poison message dies",
-    ),
-    (
-        Mutant::RetryWithoutBackoff,
-        the_defaults_survive_an_outage_of_a_minute,
-        "retries back off",
-    ),
-    (
-        Mutant::FailedNodeNotAvoided,
-        a_message_avoids_the_node_at_which_it_has_failed,
-        "the retry waits for another node",
-    ),
-    (
-        Mutant::EarlyAttemptRestricts,
-        only_late_failures_make_a_message_avoid_its_node,
-        "an early retry avoids no node",
-    ),
-    (
-        Mutant::EarlyAttemptRestricts,
-        only_late_losses_make_the_redelivery_serial,
-        "early crashes are tolerated",
     ),
     (
         Mutant::KeyOrderIgnored,

@@ -4,7 +4,7 @@
 //! [session](crate::sessions), returns deliveries and claims messages for all waiting consumers.
 //! Acknowledgements and retries do not pass through the client.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
@@ -68,6 +68,11 @@ impl HeldDelivery {
         }
     }
 
+    /// Records that the application has begun to end the delivery.
+    pub const fn decide(&mut self) {
+        self.is_decided = true;
+    }
+
     /// Records that an extension, which was sent at `sent`, has restarted the `timeout`.
     pub fn extended(&mut self, sent: Instant, timeout: Duration) {
         self.granted.deadline = self.granted.deadline.max(sent + reliable(timeout));
@@ -98,8 +103,6 @@ struct LocalConsumer<E> {
     /// The messages that the application has not received yet.
     granted: VecDeque<Granted>,
     failure: Option<WorkerFailure<E>>,
-    /// Until this time, the consumer counts as waiting, because it has just ended a delivery.
-    between_jobs_until: Instant,
 }
 
 /// The consumers of one log on one node. `E` is the type of the driver's errors.
@@ -158,7 +161,6 @@ impl<E: Clone> WorkerClient<E> {
             is_dropped: false,
             granted: VecDeque::new(),
             failure: None,
-            between_jobs_until: Instant::ZERO,
         };
         self.consumers.insert(self.counter, consumer);
         self.counter
@@ -241,14 +243,6 @@ impl<E: Clone> WorkerClient<E> {
                 granted.claimed,
                 to_reason(reason),
             ));
-        }
-    }
-
-    /// Records that the application has begun to end `delivery`.
-    pub fn decide(&mut self, now: Instant, delivery: &mut HeldDelivery) {
-        delivery.is_decided = true;
-        if let Some(consumer) = self.consumers.get_mut(&delivery.consumer) {
-            consumer.between_jobs_until = now + GRACE;
         }
     }
 
@@ -397,15 +391,10 @@ impl<E: Clone> WorkerClient<E> {
         // the same session can return them without counting an attempt.
         self.opens = renewal.opens.or(self.opens);
         renewal.opens = self.opens;
-        let consumers = self.consumers.values();
-        let waiting =
-            consumers.filter(|it| it.wanted.is_some() || now.monotonic < it.between_jobs_until);
-        let waits_in = BTreeSet::from_iter(waiting.map(|it| (it.group.clone(), it.queue)));
         let update = WorkerUpdate {
             renewal,
             releases: self.next_releases(),
             requests,
-            waits_in: waits_in.into_iter().take(QUEUES_MAX).collect(),
         };
         self.available.clear();
         self.in_flight = Some((now, update.clone()));
@@ -433,7 +422,6 @@ impl<E: Clone> WorkerClient<E> {
             renewal,
             releases,
             requests,
-            ..
         } = update;
         let reply = match result {
             Ok(reply) => reply,
@@ -485,10 +473,18 @@ impl<E: Clone> WorkerClient<E> {
             return;
         };
         match grant {
-            Grant::Messages(messages, ack_timeout) => {
+            Grant::Messages {
+                messages,
+                ack_timeout,
+                moves,
+            } => {
                 let ack_timeout = reliable(ack_timeout);
                 let granted = messages.into_iter().map(|(offset, attempt)| Granted {
-                    claimed: Claimed { offset, update },
+                    claimed: Claimed {
+                        offset,
+                        update,
+                        moves,
+                    },
                     attempt,
                     deadline: sent + ack_timeout,
                     ack_timeout,

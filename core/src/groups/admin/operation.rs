@@ -86,6 +86,16 @@ pub enum ConsumerGroupChange {
     },
     /// See [`delete_consumer_group`](crate::logs::Log::delete_consumer_group).
     Delete,
+    /// See [`reject_pending`](crate::logs::Log::reject_pending).
+    RejectPending {
+        /// The offset of the message.
+        offset: u64,
+    },
+    /// See [`move_consumer_group`](crate::logs::Log::move_consumer_group).
+    Move {
+        /// The offset of the next message to deliver.
+        offset: u64,
+    },
 }
 
 impl Operation {
@@ -182,6 +192,12 @@ pub enum OperationRefused {
     /// The consumer group has no pending message with the given key.
     #[error("the consumer group has no pending message with this key")]
     UnknownKey,
+    /// The consumer group has no pending message at the given offset.
+    #[error("the consumer group has no pending message at this offset")]
+    NotPending,
+    /// The offset is neither retained nor the next offset of the log.
+    #[error("the offset is outside the retained messages; `smalti inspect` shows them")]
+    OffsetOutOfRange,
     /// No quorum of the voters has committed the command in time.
     #[error("no quorum has committed the command in time; it may still take effect")]
     NotCommitted,

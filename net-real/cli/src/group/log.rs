@@ -148,6 +148,8 @@ pub(super) fn plan_retention(
 pub(crate) enum ConsumerGroupAction {
     Requeue(Range<u64>),
     Drop(Range<u64>),
+    Reject(u64),
+    Move(u64),
     Discard(String),
     Delete,
 }
@@ -184,6 +186,19 @@ pub(super) fn plan_consumer_group(
         ConsumerGroupAction::Drop(Range { start: first, end }) => (
             ConsumerGroupChange::Drop { first, end },
             select(first..end)? + " will be DELETED",
+        ),
+        ConsumerGroupAction::Reject(offset) => (
+            ConsumerGroupChange::RejectPending { offset },
+            format!("will turn the message at offset {offset} into a dead letter"),
+        ),
+        ConsumerGroupAction::Move(offset) => (
+            ConsumerGroupChange::Move { offset },
+            format!(
+                "has unfinished messages ({lag}). It will NEVER deliver those before offset \
+                 {offset}, and will deliver all later messages ({}), including the acknowledged \
+                 ones.",
+                log.offsets.end.saturating_sub(offset)
+            ),
         ),
         ConsumerGroupAction::Discard(ref key) => (
             ConsumerGroupChange::DiscardWaiting { key: key.into() },

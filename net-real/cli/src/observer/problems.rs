@@ -8,6 +8,9 @@ use smalti::groups::Unavailable;
 use super::{Group, Member, Peer, Report};
 use crate::group::{Credentials, argument};
 
+/// The number of attempts from which a pending message is a problem, as in the alert.
+const REPORTED_ATTEMPTS: u32 = 10;
+
 /// The number of entries by which a member may lag before it is reported as a problem.
 const BEHIND_MAX: u64 = 10_000;
 
@@ -196,7 +199,9 @@ impl Group {
     fn log_problems(&self) -> impl Iterator<Item = String> {
         let name = &self.name;
         let consumer_groups = self.log.iter().flat_map(|log| &log.consumer_groups);
-        let dead_letters = consumer_groups.filter(|(_, it)| it.dead_letters > 0);
+        let dead_letters = consumer_groups
+            .clone()
+            .filter(|(_, it)| it.dead_letters > 0);
         let dead_letters = dead_letters.map(move |(of, it)| {
             format!(
                 "log {name}: consumer group {of} has dead letters ({}); run \
@@ -205,8 +210,18 @@ impl Group {
                 self.argument()
             )
         });
+        let failing = consumer_groups.filter(|(_, it)| it.highest_attempt >= REPORTED_ATTEMPTS);
+        let failing = failing.filter_map(move |(of, it)| {
+            let offset = it.highest_attempt_offset?;
+            Some(format!(
+                "log {name}: the message at offset {offset} has had {} attempts in consumer group \
+                 {of}; repair the workers, or run `smalti log reject {} {of} {offset}`",
+                it.highest_attempt,
+                self.argument()
+            ))
+        });
         let blocking = self.log.iter().flat_map(|log| &log.blocking_consumer_group);
-        dead_letters.chain(blocking.map(move |of| {
+        dead_letters.chain(failing).chain(blocking.map(move |of| {
             let log = self.argument();
             format!(
                 "log {name}: too many messages wait for a key in consumer group {of}, which delays \

@@ -153,3 +153,23 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
     assert_eq!(log.stats().consumer_groups, []);
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_is_rejected_and_a_consumer_group_is_moved() {
+    let (node, log) = start().await;
+    let mut worker = log.consumer_group("billing").join().await.unwrap();
+    worker.recv().await.unwrap().retry().await.unwrap();
+    operate(&node, "reject log:orders billing 0").await.unwrap();
+    let listed = output(&node, "log dead-letters orders billing").await;
+    assert!(listed.contains("an operator rejected"), "{listed}");
+    for (command, expected) in [
+        ("reject log:orders billing 0", "no pending message"),
+        ("move log:orders billing 5", "outside the retained messages"),
+    ] {
+        let error = operate(&node, command).await.unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+    operate(&node, "move log:orders billing 3").await.unwrap();
+    assert_eq!(worker.recv().await.unwrap().offset, 3);
+    node.shutdown().await;
+}

@@ -13,10 +13,6 @@ use super::SECOND;
 use super::access::Access;
 use super::lasting::MinorityFault;
 use super::workloads::Feature;
-use super::workloads::workers::BacklogSetup;
-
-#[cfg(test)]
-mod saved;
 
 #[derive(Clone, Debug)]
 pub(super) struct SystemSetup {
@@ -52,8 +48,6 @@ pub(super) struct SystemSetup {
     /// The longest pause between two operations of one workload in one process.
     pub(super) pace: Duration,
     pub(super) features: Vec<Feature>,
-    /// The messages and the workers of [`Feature::Workers`].
-    pub(super) backlog: Option<BacklogSetup>,
     pub(super) faults: FaultPlan,
     /// Whether one path loses many packets for a part of the fault phase.
     pub(super) has_lossy_path: bool,
@@ -75,7 +69,6 @@ impl SystemSetup {
         let has = |feature| features.contains(&feature);
         let has_small_disks = has(Feature::Space);
         let has_client_load = has(Feature::Clients);
-        let has_backlog = has(Feature::Workers);
         let is_expensive = features.iter().any(|it| it.is_expensive());
         let further = &mut Streams::new(seed).stream("path and lasting faults");
         let has_lossy_path = chance(further, 300_000);
@@ -119,8 +112,6 @@ impl SystemSetup {
                 && storage == Storage::Durable
                 && !has_small_disks,
             features,
-            backlog: has_backlog
-                .then(|| BacklogSetup::random(&mut Streams::new(seed).stream("jobs"))),
             faults: FaultPlan::for_seed(seed),
             has_lossy_path,
             lasting_fault,
@@ -224,10 +215,6 @@ fn random_features(seed: u64, rng: &mut ChaCha8Rng, storage: Storage) -> Vec<Fea
         add(Feature::Space, &[Feature::Calls, Feature::Streams]);
     } else if is_selected("client load", 100_000) {
         add(Feature::Clients, &[Feature::Map, Feature::Leases]);
-    } else if is_selected("backlog", 150_000) {
-        add(Feature::Workers, &[Feature::Log]);
-    } else if is_selected("outage", 120_000) {
-        add(Feature::Outage, &[Feature::Streams]);
     }
     features
 }

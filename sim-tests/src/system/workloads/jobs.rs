@@ -21,8 +21,8 @@ use crate::system::run::{PerEpoch, SystemRun, is_server, server_index};
 pub(super) const WORKERS: &str = "workers";
 /// The settings of the consumer group, unless the run uses the shipped settings.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// With the shipped settings, the workers instead reject a poison message at this attempt.
 const DELIVERIES_MAX: u32 = 3;
-const DELIVERIES_MAX_DEFAULT: u32 = 10;
 /// The time after a graceful stop within which another worker must receive the server's messages.
 /// This limit is shorter than the expiry of a session, and includes the time of the shutdown.
 const HANDOVER_MAX: Duration = Duration::from_secs(8);
@@ -139,19 +139,10 @@ impl Jobs {
         }
     }
 
-    /// Returns the number of deliveries after which a message becomes a dead letter.
-    fn attempts_max(&self) -> u32 {
-        if self.run.setup.has_shipped_settings {
-            DELIVERIES_MAX_DEFAULT
-        } else {
-            DELIVERIES_MAX
-        }
-    }
-
     /// Returns whether a dead-letter handler fails. The backoff doubles with each failure, so a
     /// series of failures must end with the faults, or it would exceed any limit on liveness.
     fn handler_fails(&self, attempt: u32) -> bool {
-        let may_fail = phase() == Phase::Faults || attempt <= self.attempts_max() + 5;
+        let may_fail = phase() == Phase::Faults || attempt <= DELIVERIES_MAX + 5;
         self.run.roll(10) == 0 && may_fail
     }
 
@@ -164,11 +155,9 @@ impl Jobs {
         let run = &self.run;
         let is_dead = role == WorkerRole::DeadLetters;
         let is_shipped = run.setup.has_shipped_settings;
-        assert_eq!(
-            delivery.attempt > self.attempts_max(),
-            is_dead,
-            "{delivery:?}"
-        );
+        if is_dead || !is_shipped {
+            assert_eq!(delivery.attempt > DELIVERIES_MAX, is_dead, "{delivery:?}");
+        }
         if is_dead && !delivery.message.is_poison() {
             assert!(!is_shipped, "{delivery:?} is a dead letter, but not poison");
             if !self.neglected.borrow().contains(&delivery.message.id) {
@@ -184,7 +173,7 @@ impl Jobs {
             .interrupted
             .current(run)
             .and_then(|mut it| it.remove(&delivery.offset));
-        // A message that has failed can wait for another node's job.
+        // A message that has failed can wait for its backoff.
         let are_healthy = self.sick.is_none() && self.outage.is_empty();
         if let Some(at) = stopped_at.filter(|_| !is_dead) {
             let delay = run.elapsed() - at;
@@ -264,8 +253,10 @@ impl Jobs {
             );
         }
 
-        if delivery.message.is_poison() {
-            // The default backoff would take four minutes.
+        if delivery.message.is_poison() && is_shipped && delivery.attempt >= DELIVERIES_MAX {
+            self.decide(replica, RETRY, delivery.reject("poison"))
+                .await?;
+        } else if delivery.message.is_poison() {
             let retry = delivery.retry_after(run.duration(Duration::ZERO, SECOND / 4));
             self.decide(replica, RETRY, retry).await?;
         } else if is_shipped || run.roll(25) > 0 {

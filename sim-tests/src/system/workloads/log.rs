@@ -36,9 +36,9 @@ const MESSAGE_OVERHEAD: u64 = 512;
 const APPEND: OperationKind = OperationKind::command("append");
 const APPEND_MANY: OperationKind = OperationKind::command("append of a batch");
 const APPEND_WITH_ID: OperationKind = OperationKind::command("append with an id");
-pub(super) const APPEND_ONCE: OperationKind = OperationKind::command("numbered append");
+const APPEND_ONCE: OperationKind = OperationKind::command("numbered append");
 /// The workloads wait for the results of their queries.
-pub(super) const QUERY: OperationKind = OperationKind::query("query of a log").occasional();
+const QUERY: OperationKind = OperationKind::query("query of a log").occasional();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum MessageId {
@@ -117,7 +117,7 @@ pub(super) struct LogWorkload {
 }
 
 /// Repeats an operation until it returns anything but the failure of a command or a query.
-pub(super) async fn retrying<T>(
+async fn retrying<T>(
     actor: Actor<'_>,
     kind: OperationKind,
     mut call: impl AsyncFnMut() -> Result<T, LogError>,

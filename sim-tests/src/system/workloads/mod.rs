@@ -13,11 +13,9 @@ mod log_filters;
 mod log_ids;
 mod machine;
 mod map;
-pub(super) mod outages;
 mod queues;
 pub(super) mod space;
 mod streams;
-pub(super) mod workers;
 
 use smalti_core::collections::{PriorityQueue, Set, Vec};
 use smalti_sim::Simulation;
@@ -47,10 +45,6 @@ pub(super) enum Feature {
     Space,
     /// Saturates the links, and is therefore not in [`Self::ALL`].
     Clients,
-    /// Runs for minutes, and is therefore not in [`Self::ALL`].
-    Workers,
-    /// Runs for a minute on faultless links, and is therefore not in [`Self::ALL`].
-    Outage,
 }
 
 impl Feature {
@@ -71,10 +65,7 @@ impl Feature {
 
     /// Returns whether the workload is so expensive to simulate that it needs a small cluster.
     pub(super) const fn is_expensive(self) -> bool {
-        matches!(
-            self,
-            Self::Space | Self::Clients | Self::Workers | Self::Outage
-        )
+        matches!(self, Self::Space | Self::Clients)
     }
 
     pub(super) fn add_to(self, simulation: Simulation, run: SystemRun) -> Simulation {
@@ -97,9 +88,7 @@ impl Feature {
             Self::Backups => simulation.workload(backups::BackupWorkload::new(run)),
             Self::Intrusion => simulation.workload(intrusion::IntrusionWorkload::new(run)),
             Self::Clients => simulation.workload(clients::ClientWorkload::new(run)),
-            Self::Workers => simulation.workload(workers::WorkerWorkload::new(run)),
             Self::Cells => simulation.workload(cells::CellWorkload::new(run)),
-            Self::Outage => simulation.workload(outages::OutageWorkload::new(run)),
             Self::Space => simulation.workload(space::SpaceWorkload::new(run)),
         }
     }

@@ -109,8 +109,8 @@ fn a_message_becomes_a_dead_letter_after_its_last_delivery() {
             .await
             .retry_after(Duration::ZERO)
             .await?;
-        drop(next(&mut worker, 0, 2).await);
         next(&mut worker, 1, 1).await.ack().await?;
+        drop(next(&mut worker, 0, 2).await);
         assert_eq!(progress(&log).await, (2, 1, 0));
         assert!(is_idle_for(&mut worker, 2 * ACK_TIMEOUT).await);
         assert_eq!(progress(&log).await, (2, 0, 1));
@@ -616,5 +616,26 @@ fn the_only_worker_fills_its_batch_from_behind_a_busy_key() {
             worker.ack_all(&batch).await?;
         }
         Err("the other key is starved".into())
+    });
+}
+
+#[test]
+fn a_moved_consumer_group_delivers_exactly_the_messages_from_its_new_offset() {
+    run(1, async |cluster| {
+        let retention = Retention::default().max_messages(10);
+        let [log] = cluster.open_with(["a"], &in_memory(), retention).await;
+        let mut worker = join(&log).await;
+        log.append_many(0..30).await;
+        // The first move skips a part of a backlog that exceeds the retention.
+        for offset in [3, 27] {
+            log.move_consumer_group(WORKERS, offset).await?;
+            let batch = soon(worker.recv_many(50)).await?;
+            assert!(batch.iter().map(|it| it.message).eq(offset..30));
+            worker.ack_all(&batch).await?;
+        }
+        let refusal = LogRefusal::OffsetOutOfRange { first: 20, end: 30 };
+        let moved = log.move_consumer_group(WORKERS, 3).await;
+        assert_eq!(moved, Err(refusal.into()));
+        Ok(())
     });
 }

@@ -166,6 +166,8 @@ fn an_undecodable_message_fails_its_attempt_without_an_error() {
         assert_eq!(Vec::from_iter(batch.iter().map(|it| it.offset)), [1, 3]);
         worker.ack_all(&batch).await?;
 
+        // Until both backoffs have ended, their jitter decides the order.
+        smalti_sim::sleep(super::SECOND / 2).await;
         let mut upgraded = new.consumer_group("mailer").join().await?;
         let delivery = soon(upgraded.recv()).await?;
         assert_eq!(
