@@ -438,6 +438,107 @@ mod transform {
     }
 }
 
+mod ledger {
+    use futures_util::future::try_join;
+    use smalti::Network;
+    use smalti::collections::Map;
+    use smalti_sim::{AppResult, Simulation, check};
+
+    use crate::faults::{durable, pause, progress, run, with_writes};
+
+    example!("pipelines-book");
+
+    async fn open(network: &Network) -> Result<(Log<Payment>, MapWriter<String, i64>), Error> {
+        let log = Log::builder(network, "payments").with_config(durable());
+        let map = Map::builder(network, "ledger").with_config(durable());
+        try_join(log.online_writer(), map.online_writer()).await
+    }
+
+    /// Appends a payment whose amount is one hexadecimal digit of the balance.
+    async fn pay(log: &Log<Payment>, id: u64, account: &str) -> Result<u64, Error> {
+        let payment = Payment {
+            id,
+            account: account.to_owned(),
+            cents: 1 << (id % 8 * 4),
+        };
+        Ok(log.with_key(account).append(payment).await?)
+    }
+
+    async fn repeat_in_every_way(network: Network) -> AppResult {
+        let (log, ledger) = open(&network).await?;
+        let drain = async || {
+            let drained = async {
+                while log.consumer_group_status("ledger").await?.lag > 0 {
+                    pause().await;
+                }
+                Ok(())
+            };
+            smalti::select! {
+                result = work(&log, &ledger) => result,
+                result = drained => result,
+            }
+        };
+        ledger.insert("account/ann".to_owned(), 0).await?;
+
+        // Two attempts race, and the worker fails before its acknowledgement.
+        pay(&log, 0, "ann").await?;
+        let mut worker = log.consumer_group("ledger").join().await?;
+        let delivery = worker.recv().await?;
+        let attempt = || book(&ledger, &delivery.message);
+        assert_eq!(try_join(attempt(), attempt()).await?, (true, true));
+        drop((delivery, worker));
+        pay(&log, 1, "ann").await?;
+        pay(&log, 2, "bob").await?;
+        drain().await?;
+
+        // The dead letter follows a later message of its key.
+        ledger.insert("account/bob".to_owned(), 0).await?;
+        pay(&log, 3, "bob").await?;
+        drain().await?;
+        assert_eq!(log.requeue_dead_letters("ledger", ..).await?, 1);
+        drain().await?;
+        log.move_consumer_group("ledger", 0).await?;
+        drain().await?;
+
+        let balances = ["account/ann", "account/bob"].map(|it| ledger.get(it));
+        assert_eq!(balances, [Some(0x11), Some(0x1100)]);
+        Ok(())
+    }
+
+    #[test]
+    fn retries_requeues_and_moves_book_each_payment_once() {
+        check(1, |seed| {
+            let simulation = Simulation::new(seed);
+            simulation.host_with("node", |it| it.with_data_dir("data"), repeat_in_every_way)
+        });
+    }
+
+    #[test]
+    fn the_balance_is_the_sum_of_the_booked_payments() {
+        run(1, async |network| {
+            let (log, ledger) = open(network).await?;
+            let booked = || ledger.range("booked/".to_owned()..).map(|(_, cents)| cents);
+            let write = async |number: u64| {
+                let account = "account/ann".to_owned();
+                let _ = ledger.compare_exchange(account, None, Some(0)).await;
+                let before = booked().count();
+                // The nodes append the same ids, so many messages are duplicates.
+                let id = before as u64 + number % 2;
+                let _ = pay(&log, id, "ann").await;
+                pause().await;
+                assert_eq!(
+                    ledger.get("account/ann").unwrap_or(0),
+                    booked().sum::<i64>()
+                );
+                if booked().count() > before {
+                    progress();
+                }
+            };
+            with_writes(async { Ok(work(&log, &ledger).await?) }, write).await
+        });
+    }
+}
+
 mod outbox {
     use smalti::groups::Storage;
 
