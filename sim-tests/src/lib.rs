@@ -49,6 +49,8 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &api::CALLS,
     #[cfg(feature = "all-scenarios")]
+    &api::LOGS,
+    #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,
     #[cfg(feature = "all-scenarios")]
     &cluster::Clocks,

@@ -36,6 +36,12 @@ fn generated_applications_get_the_guarantees_of_streams_and_calls() {
 }
 
 #[test]
+fn generated_workers_get_the_guarantees_of_consumer_groups() {
+    let output = campaign(&["run", "api-logs", "--seeds", "0..100"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
 fn full_nodes_are_deterministic_across_processes() {
     let arguments = [
         "replay", "system", "--seed", "5", "--nodes", "3", "--faults",

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smalti::PeerId;
 use smalti::admin::Operation;
 
-use super::{functions, streams};
+use super::{functions, logs, streams};
 
 /// The number of different arguments. It is a multiple of the length of each list of choices.
 pub(super) const ARGUMENTS: u8 = 120;
@@ -81,6 +81,15 @@ actions! {
     }
 }
 
+actions! {
+    /// A call on a log or on its consumer group.
+    LogCall {
+        AppendJobs, AppendKeyed, AppendPoison, AppendInvalid, Work, FailJobs, DropJobs, StallJobs,
+        StopWorkers, MoveGroup, RejectPending, Requeue, TimeBacklog, TimeHotKey, TimeOutage,
+        TimePoison,
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum StepAction {
@@ -91,6 +100,7 @@ pub(super) enum StepAction {
     Guest(GuestCall),
     Stream(StreamCall),
     Function(FunctionCall),
+    Log(LogCall),
 }
 
 /// The commands with which a node calls `Admin::operate`.
@@ -194,6 +204,7 @@ impl StepAction {
             Self::Guest(call) => call.coverage_point(),
             Self::Stream(call) => call.coverage_point(),
             Self::Function(call) => call.coverage_point(),
+            Self::Log(call) => call.coverage_point(),
         }
     }
 
@@ -207,6 +218,7 @@ impl StepAction {
                 | Self::Guest(GuestCall::ReceiveCredentials)
                 | Self::Stream(_)
                 | Self::Function(_)
+                | Self::Log(_)
         )
     }
 
@@ -222,6 +234,7 @@ impl StepAction {
             Self::Guest(call) => describe_guest_call(call, argument),
             Self::Stream(call) => streams::steps::describe(call, argument),
             Self::Function(call) => functions::steps::describe(call, argument),
+            Self::Log(call) => logs::steps::describe(call, argument),
         }
     }
 }

@@ -47,6 +47,7 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
         journal: RefCell::new(Journal::new(world.setup.clone())),
         inboxes: RefCell::default(),
         guest_cli: RefCell::default(),
+        deliveries: RefCell::default(),
         leases: RefCell::default(),
     });
     // The world determines the faults and the operations.
@@ -97,7 +98,7 @@ fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
         simulation = simulation.without_bootstrap();
     }
     for node in 0..setup.nodes.len() {
-        let is_diskless = setup.is_diskless;
+        let is_diskless = setup.is_diskless || setup.is_log_client(node);
         let run = run.clone();
         simulation = simulation.service_with(
             &host_name(node),
@@ -190,6 +191,9 @@ impl Script {
             self.wait(Duration::from_secs(30), || opening.is_done())
                 .await;
         }
+        if setup.subject == Subject::Log {
+            self.open_log().await;
+        }
         let mut running = Vec::new();
         for step in &world.steps {
             running.extend(self.play_step(*step).await);
@@ -197,6 +201,7 @@ impl Script {
         match setup.subject {
             Subject::Stream => self.finish_stream(&running).await,
             Subject::Functions => self.finish_functions(&running).await,
+            Subject::Log => self.finish_log(&running).await,
             _ => self.finish(world.seed, &running).await,
         }
     }

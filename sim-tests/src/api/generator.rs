@@ -12,7 +12,7 @@ use super::actions::{
 use super::world::{
     Credential, NodeSettings, PermanentFault, Protection, Subject, World, WorldSetup, WorldStep,
 };
-use super::{WorldKind, traffic};
+use super::{WorldKind, logs, traffic};
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
@@ -45,7 +45,13 @@ pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> Worl
         WorldKind::Guest => &[Subject::Map, Subject::Map, Subject::Map, Subject::Leases],
         WorldKind::Streams => &[Subject::Stream],
         WorldKind::Calls => &[Subject::Functions],
+        WorldKind::Logs => &[Subject::Log],
     });
+    if subject == Subject::Log {
+        let setup = logs::steps::setup(nodes, dice);
+        let steps = logs::steps::steps(&setup, dice);
+        return World { seed, setup, steps };
+    }
     if !subject.is_group() {
         let setup = traffic::setup(subject, nodes, dice);
         let steps = traffic::steps(&setup, dice);

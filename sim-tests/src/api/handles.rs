@@ -22,7 +22,7 @@ use super::world::{Credential, NodeSettings, Protection, Subject};
 
 /// The prefix that hosts declare.
 pub(super) const PREFIX: &str = "app/";
-/// The name of the map or of the leases.
+/// The name of the map, the leases or the log.
 pub(super) const NAME: &str = "app/data";
 const STAFF: TicketClass = smalti::unique_id!("staff");
 
@@ -348,7 +348,9 @@ impl AppProcess {
                     _ => TypedHandle::Locks(request.writer(builder).await?),
                 }
             }
-            Subject::Stream | Subject::Functions => unreachable!("these worlds open no group"),
+            Subject::Stream | Subject::Functions | Subject::Log => {
+                unreachable!("these worlds have other handles")
+            }
         })
     }
 

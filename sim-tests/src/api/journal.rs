@@ -14,6 +14,7 @@ use smalti_sim::Coverage;
 use super::actions::{AdminCommand, NodeAction};
 use super::functions::records::FunctionRecords;
 use super::leases::model::LeaseRecords;
+use super::logs::model::LogRecords;
 use super::map::model::MapRecords;
 use super::operator::CommandRecord;
 use super::streams::records::StreamRecords;
@@ -256,6 +257,7 @@ pub(super) struct Journal {
     pub(super) leases: LeaseRecords,
     pub(super) streams: StreamRecords,
     pub(super) functions: FunctionRecords,
+    pub(super) logs: LogRecords,
     pub(super) coverage: Coverage,
     /// The violations in the order of their detection. The first one ends the run.
     pub(super) violations: Vec<String>,

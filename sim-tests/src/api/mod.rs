@@ -9,7 +9,7 @@
 //! | `engine`, `faults` | The script that runs the steps and injects the faults |
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
-//! | `groups`, `map`, `leases`, `guest`, `streams`, `functions` | Each feature and its model |
+//! | `groups`, `map`, `leases`, `guest`, `streams`, `functions`, `logs` | The features and models |
 //! | `operator` | The admin commands and `forget`, and their oracle |
 //! | `journal`, `context`, `reach` | What the application has seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
@@ -29,6 +29,7 @@ mod guest;
 mod handles;
 mod journal;
 mod leases;
+mod logs;
 mod map;
 mod operator;
 mod process;
@@ -59,6 +60,7 @@ enum WorldKind {
     Guest,
     Streams,
     Calls,
+    Logs,
 }
 
 /// A scenario whose seeds take turns among some kinds of worlds.
@@ -79,6 +81,7 @@ pub static ALL: Worlds = Worlds::new(
         WorldKind::Guest,
         WorldKind::Streams,
         WorldKind::Calls,
+        WorldKind::Logs,
     ],
 );
 
@@ -115,6 +118,13 @@ pub static CALLS: Worlds = Worlds::new(
     "api-calls",
     "the worlds of `api` that serve and call functions",
     &[WorldKind::Calls],
+);
+
+/// The scenario `api-logs`.
+pub static LOGS: Worlds = Worlds::new(
+    "api-logs",
+    "the worlds of `api` whose workers share the messages of a log",
+    &[WorldKind::Logs],
 );
 
 /// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
@@ -164,6 +174,10 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::GoAwayEndsCalls
         | Mutant::ConnectedAfterDrain
         | Mutant::PausedConnectionUsed => Some("api-calls"),
+        Mutant::FailedNodeNotAvoided
+        | Mutant::FailureCountsAsLoss
+        | Mutant::PoisonPrecedesBacklog
+        | Mutant::MoveSkipsDrain => Some("api-logs"),
         _ => None,
     }
 }
@@ -190,6 +204,7 @@ impl WorldKind {
             Self::Leases => generator::actions_of(Subject::Leases),
             Self::Streams => traffic::actions_of(Subject::Stream),
             Self::Calls => traffic::actions_of(Subject::Functions),
+            Self::Logs => logs::steps::actions(),
             Self::Guest => GuestCall::ALL
                 .iter()
                 .copied()
@@ -203,6 +218,7 @@ impl WorldKind {
         match self {
             Self::Streams => points.extend(streams::losses::COVERAGE),
             Self::Calls => points.extend(functions::model::COVERAGE),
+            Self::Logs => points.extend(logs::model::COVERAGE),
             Self::Guest => points.extend([
                 guest::COMMAND_ACCEPTED,
                 guest::COMMAND_DENIED,
@@ -240,7 +256,7 @@ impl Scenario for Worlds {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST, &STREAMS, &CALLS]
+        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST, &STREAMS, &CALLS, &LOGS]
             .into_iter()
             .find(|it| it.name == self.name);
         scenario
@@ -269,6 +285,7 @@ impl Scenario for Worlds {
         match self.kinds {
             [WorldKind::Streams] => &excuses::OF_STREAMS,
             [WorldKind::Calls] => &[excuses::CALL_FAULT],
+            [WorldKind::Logs] => &[excuses::FAILOVER],
             [_] => &excuses::OF_GROUPS,
             _ => &excuses::ALL,
         }

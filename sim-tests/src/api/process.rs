@@ -21,10 +21,11 @@ use super::journal::{
     ProcessRecord, Stamp,
 };
 use super::leases::calls::HeldLease;
+use super::logs::calls::{HeldBatch, LogHandles};
 use super::map::calls::MapValue;
 use super::map::model::MapState;
 use super::streams::calls::StreamHandles;
-use super::world::{WorldSetup, WorldStep};
+use super::world::{Subject, WorldSetup, WorldStep};
 
 /// Work that the script runs in a process.
 pub(super) type Errand = Box<dyn FnOnce(Rc<AppProcess>) -> LocalBoxFuture<'static, ()>>;
@@ -37,6 +38,8 @@ pub(super) struct WorldRun {
     pub(super) inboxes: RefCell<BTreeMap<usize, Inbox>>,
     /// A second node of the guest, which sends its admin commands as the CLI would.
     pub(super) guest_cli: RefCell<Option<Network>>,
+    /// The deliveries that the workers of all processes hold.
+    pub(super) deliveries: RefCell<Vec<HeldBatch>>,
     /// The leases of all processes.
     pub(super) leases: RefCell<Vec<Weak<HeldLease>>>,
 }
@@ -62,6 +65,7 @@ pub(super) struct AppProcess {
     pub(super) idle_tasks: Cell<usize>,
     pub(super) streams: StreamHandles,
     pub(super) functions: FunctionHandles,
+    pub(super) logs: LogHandles,
     steps: RefCell<Vec<AbortHandle>>,
 }
 
@@ -69,6 +73,9 @@ pub(super) struct AppProcess {
 pub(super) async fn main(run: Rc<WorldRun>, node: usize, network: Network) -> AppResult {
     let process = Rc::new(AppProcess::new(run, node, network));
     process.start().await?;
+    if process.run.setup.subject == Subject::Log {
+        process.start_log();
+    }
     let (sender, mut errands) = mpsc::unbounded_channel::<Errand>();
     let inbox = Inbox {
         process: process.index,
@@ -111,6 +118,7 @@ impl AppProcess {
             other_maps: RefCell::default(),
             streams: StreamHandles::default(),
             functions: FunctionHandles::default(),
+            logs: LogHandles::default(),
             steps: RefCell::default(),
         }
     }
@@ -142,6 +150,7 @@ impl AppProcess {
                 StepAction::Guest(call) => drop(self.call_as_guest(call, argument).await),
                 StepAction::Stream(call) => self.call_stream(call, argument).await,
                 StepAction::Function(call) => self.call_function(call, argument).await,
+                StepAction::Log(call) => self.call_log(call, argument).await,
                 StepAction::Node(action) => unreachable!("the script performs {action:?}"),
             }
         };

@@ -15,8 +15,9 @@ use crate::Options;
 /// The async methods that no world calls. Each entry is a part of a line of the form
 /// `TYPE IMPL_HEADER METHOD`.
 const EXEMPT: &[&str] = &[
-    // These features have no world yet.
+    // The world of logs has only consumer groups. `system` uses the other methods.
     "smalti::logs::",
+    // These features have no world yet.
     "smalti::discovery::",
     "smalti::Group ",
     "smalti::groups::GroupBuilder ",

@@ -67,11 +67,13 @@ pub(super) enum Subject {
     Locks,
     Stream,
     Functions,
+    Log,
 }
 
 impl Subject {
+    /// Returns whether the world opens and ends the members of a group.
     pub(super) const fn is_group(self) -> bool {
-        !matches!(self, Self::Stream | Self::Functions)
+        !matches!(self, Self::Stream | Self::Functions | Self::Log)
     }
 }
 
@@ -162,6 +164,11 @@ impl NodeSettings {
 impl WorldSetup {
     pub(super) fn is_guest(&self, node: usize) -> bool {
         self.guest.is_some() && node + 1 == self.nodes.len()
+    }
+
+    /// Returns whether `node` is a client of the log, which has no disk.
+    pub(super) fn is_log_client(&self, node: usize) -> bool {
+        self.subject == Subject::Log && self.nodes[node] == NodeSettings::PrefersClient
     }
 
     /// Returns a bound on the time of one round trip, including a sync at the peer.

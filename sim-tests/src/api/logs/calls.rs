@@ -1,0 +1,352 @@
+//! The calls on a log, and the workers of its consumer group.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
+use smalti::Error;
+use smalti::groups::Gateway;
+use smalti::logs::{ConsumerStatus, GroupConsumer, Log, LogDelivery, LogError, LogRefusal};
+use smalti::streams::Start;
+use smalti_sim::sleep;
+use tokio::sync::OnceCell;
+use tokio::task::{AbortHandle, spawn_local};
+
+use super::model::{DeliveryRecord, MoveRecord};
+use super::steps::{count_of, distance_of, plan_of};
+use super::trials::TrialRequest;
+use crate::api::actions::{Argument, LogCall};
+use crate::api::excuses::OPERATIONS;
+use crate::api::handles::NAME;
+use crate::api::journal::{Declaration, Stamp};
+use crate::api::process::AppProcess;
+
+pub(super) const WORKERS: &str = "workers";
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which a stalled worker holds its messages, before it acknowledges them late.
+const STALL: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum JobKind {
+    Valid,
+    /// Every attempt fails.
+    Poison,
+    /// A healthy worker rejects the job.
+    Invalid,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::api) struct Job {
+    pub(super) kind: JobKind,
+    pub(super) key: Option<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Healthy,
+    /// Healthy, and also rejects poison.
+    Draining,
+    Retries,
+    RetriesImmediately,
+    /// Drops the worker with its deliveries, and joins again.
+    ReturnsErrors,
+    Stalls,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WorkerPlan {
+    pub(super) group: &'static str,
+    pub(super) health: Health,
+    pub(super) batch: usize,
+    /// The time that a healthy worker needs for a batch.
+    pub(super) job_length: Duration,
+}
+
+impl WorkerPlan {
+    pub(super) const fn new(health: Health) -> Self {
+        Self {
+            group: WORKERS,
+            health,
+            batch: 1,
+            job_length: Duration::ZERO,
+        }
+    }
+}
+
+/// The deliveries that a worker is processing.
+pub(in crate::api) type HeldBatch = Weak<Vec<LogDelivery<Job>>>;
+
+pub(super) enum TypedLog {
+    Member(Log<Job>),
+    Client(Log<Job, Gateway>),
+}
+
+/// Evaluates `$call` with `$log` bound to the member or the client of a process.
+macro_rules! with_log {
+    ($process:expr, |$log:ident| $call:expr) => {
+        match $process.log().await {
+            TypedLog::Member($log) => $call,
+            TypedLog::Client($log) => $call,
+        }
+    };
+}
+
+#[derive(Default)]
+pub(in crate::api) struct LogHandles {
+    log: OnceCell<TypedLog>,
+    workers: RefCell<Vec<AbortHandle>>,
+}
+
+impl AppProcess {
+    /// Opens the log, and starts the workers of the node's previous process.
+    pub(in crate::api) fn start_log(self: &Rc<Self>) {
+        let plans = self.journal().logs.plans.get(&self.node).cloned();
+        for plan in plans.into_iter().flatten() {
+            self.spawn_worker(plan);
+        }
+        let process = self.clone();
+        spawn_local(async move {
+            process.log().await;
+        });
+    }
+
+    pub(super) async fn log(&self) -> &TypedLog {
+        let open = async || -> Result<TypedLog, Error> {
+            let config = self.config(Declaration::Usual);
+            let builder = Log::builder(&self.network, NAME).with_config(config);
+            Ok(if self.run.setup.is_log_client(self.node) {
+                TypedLog::Client(builder.client().await?)
+            } else {
+                TypedLog::Member(builder.online_writer().await?)
+            })
+        };
+        let log = self.logs.log.get_or_init(async || {
+            loop {
+                match self.checked(open()).await {
+                    Some(log) => return log,
+                    None => sleep(Duration::from_secs(1)).await,
+                }
+            }
+        });
+        log.await
+    }
+
+    /// Awaits a call, and checks that a fault explains its error.
+    async fn checked<T>(
+        &self,
+        call: impl Future<Output = Result<T, impl Into<Error>>>,
+    ) -> Option<T> {
+        let from = self.journal().stamp();
+        let result = call.await.map_err(Into::into);
+        let journal = &mut *self.journal();
+        let period = from.until(journal.stamp());
+        journal.coverage.reach(OPERATIONS);
+        if let Err(error) = &result {
+            match journal.excuse_failover(period) {
+                Some(excuse) => journal.coverage.reach(excuse.name),
+                None => journal.fail(format!("a call fails without a cause: {error} ({period})")),
+            }
+        }
+        result.ok()
+    }
+
+    pub(in crate::api) async fn call_log(self: &Rc<Self>, call: LogCall, argument: Argument) {
+        let key = Some(argument.key());
+        let job = |kind, key| Job { kind, key };
+        let count = count_of(argument);
+        match call {
+            LogCall::AppendJobs => self.append(job(JobKind::Valid, None), count).await,
+            LogCall::AppendKeyed => self.append(job(JobKind::Valid, key), count).await,
+            LogCall::AppendPoison => self.append(job(JobKind::Poison, key), 1).await,
+            LogCall::AppendInvalid => self.append(job(JobKind::Invalid, key), 1).await,
+            LogCall::Work | LogCall::FailJobs | LogCall::DropJobs | LogCall::StallJobs => {
+                let plan = plan_of(call, argument).expect("the step starts a worker");
+                let node = self.node;
+                self.journal()
+                    .logs
+                    .plans
+                    .entry(node)
+                    .or_default()
+                    .push(plan);
+                self.spawn_worker(plan);
+            }
+            LogCall::StopWorkers => self.stop_workers(),
+            LogCall::MoveGroup => drop(self.move_group(distance_of(argument)).await),
+            LogCall::RejectPending => drop(self.reject_pending().await),
+            LogCall::Requeue => drop(with_log!(self, |log| {
+                self.checked(log.requeue_dead_letters(WORKERS, ..)).await
+            })),
+            LogCall::TimeBacklog
+            | LogCall::TimeHotKey
+            | LogCall::TimeOutage
+            | LogCall::TimePoison => {
+                self.journal().logs.trial = Some(TrialRequest {
+                    call,
+                    node: self.node,
+                    argument,
+                });
+            }
+        }
+    }
+
+    pub(super) async fn append(&self, job: Job, count: usize) {
+        let jobs = vec![job; count];
+        let append = async {
+            let results = with_log!(self, |log| match job.key {
+                Some(key) => log.with_key([key]).append_many(jobs).await,
+                None => log.append_many(jobs).await,
+            });
+            let appended = results.iter().flatten().map(|offset| (*offset, job));
+            self.journal().logs.appended.extend(appended);
+            results.into_iter().try_for_each(|result| result.map(drop))
+        };
+        self.checked(append).await;
+    }
+
+    async fn move_group(&self, distance: u64) -> Option<()> {
+        let offsets = with_log!(self, |log| self.checked(log.offsets()).await)?;
+        let offset = offsets.end.saturating_sub(distance);
+        let index = {
+            let mut journal = self.journal();
+            let period = journal.stamp().until(Stamp::NEVER);
+            journal.logs.moves.push(MoveRecord { offset, period });
+            journal.logs.moves.len() - 1
+        };
+        with_log!(self, |log| {
+            self.checked(log.move_consumer_group(WORKERS, offset)).await
+        })?;
+        let mut journal = self.journal();
+        journal.logs.moves[index].period.until = journal.stamp();
+        Some(())
+    }
+
+    async fn reject_pending(&self) -> Option<()> {
+        let offset = self.group_status().await?.highest_attempt_offset?;
+        self.journal().logs.rejected.insert(offset);
+        let reject = async {
+            match with_log!(self, |log| log.reject_pending(WORKERS, offset).await) {
+                Err(LogError::Refused(LogRefusal::NotPending)) => Ok(()),
+                result => result,
+            }
+        };
+        self.checked(reject).await
+    }
+
+    pub(super) async fn group_status(&self) -> Option<ConsumerStatus> {
+        with_log!(self, |log| {
+            self.checked(log.consumer_group_status(WORKERS)).await
+        })
+    }
+
+    pub(super) async fn dead_letters(&self) -> Result<Vec<u64>, Error> {
+        let letters = with_log!(self, |log| log.list_dead_letters(WORKERS).await)?;
+        Ok(letters.iter().map(|letter| letter.offset).collect())
+    }
+
+    /// Joins a consumer group, which begins at the end of the log.
+    pub(super) async fn join(&self, group: &str) -> Result<GroupConsumer<Job>, LogError> {
+        let mut builder = with_log!(self, |log| log.consumer_group(group)).start(Start::Now);
+        if group == WORKERS {
+            builder = builder.with_ack_timeout(ACK_TIMEOUT);
+        }
+        builder.join().await
+    }
+
+    pub(super) fn spawn_worker(self: &Rc<Self>, plan: WorkerPlan) {
+        let process = self.clone();
+        let task = spawn_local(async move {
+            loop {
+                if let Err(error) = process.work(plan).await {
+                    return process.fail_unless_stopped(format_args!("a worker fails: {error}"));
+                }
+            }
+        });
+        self.logs.workers.borrow_mut().push(task.abort_handle());
+    }
+
+    pub(super) fn stop_workers(&self) {
+        self.journal().logs.plans.remove(&self.node);
+        self.logs.workers.take().iter().for_each(AbortHandle::abort);
+    }
+
+    /// Runs a worker until it is dropped.
+    async fn work(&self, plan: WorkerPlan) -> Result<(), LogError> {
+        let mut worker = self.join(plan.group).await?;
+        loop {
+            let requested = self.journal().stamp();
+            let batch = Rc::new(worker.recv_many(plan.batch).await?);
+            let first = self.record_batch(&batch, requested, plan.health);
+            let is_in_outage = || self.journal().is_in_outage();
+            match plan.health {
+                Health::ReturnsErrors => return Ok(()),
+                Health::Stalls => sleep(STALL).await,
+                Health::Healthy if !is_in_outage() => sleep(plan.job_length).await,
+                _ => {}
+            }
+            let health = if is_in_outage() {
+                Health::Retries
+            } else {
+                plan.health
+            };
+            let batch = Rc::into_inner(batch).expect("the other references are weak");
+            let decisions = (first..).zip(&batch);
+            try_join_all(decisions.map(|(index, it)| self.decide(index, it, health))).await?;
+        }
+    }
+
+    /// Checks and records deliveries, and returns the index of the first record.
+    fn record_batch(
+        &self,
+        batch: &Rc<Vec<LogDelivery<Job>>>,
+        requested: Stamp,
+        health: Health,
+    ) -> usize {
+        let mut held = self.run.deliveries.borrow_mut();
+        held.retain(|other| other.strong_count() > 0);
+        held.push(Rc::downgrade(batch));
+        let batches = Vec::from_iter(held.iter().filter_map(Weak::upgrade));
+        let valid = batches.iter().flat_map(|batch| batch.iter());
+        let mut keys =
+            Vec::from_iter(valid.filter_map(|it| it.message.key.filter(|_| !it.is_expired())));
+        keys.sort_unstable();
+        if keys.windows(2).any(|pair| pair[0] == pair[1]) {
+            self.fail(format_args!("a key has two valid deliveries: {batches:?}"));
+        }
+        let mut journal = self.journal();
+        let first = journal.logs.deliveries.len();
+        for delivery in batch.iter() {
+            let period = requested.until(journal.stamp());
+            journal.coverage.reach(OPERATIONS);
+            journal.logs.deliveries.push(DeliveryRecord {
+                offset: delivery.offset,
+                job: delivery.message,
+                period,
+                health,
+                is_processed: false,
+            });
+        }
+        first
+    }
+
+    async fn decide(
+        &self,
+        index: usize,
+        delivery: &LogDelivery<Job>,
+        health: Health,
+    ) -> Result<(), LogError> {
+        match (health, delivery.message.kind) {
+            (Health::Retries, _) => delivery.retry().await,
+            (Health::Healthy | Health::Draining | Health::Stalls, JobKind::Valid) => {
+                self.journal().logs.deliveries[index].is_processed = true;
+                delivery.ack().await
+            }
+            (Health::Draining, _) | (Health::Healthy, JobKind::Invalid) => {
+                self.journal().logs.rejected.insert(delivery.offset);
+                delivery.reject("invalid").await
+            }
+            _ => delivery.retry_after(Duration::ZERO).await,
+        }
+    }
+}

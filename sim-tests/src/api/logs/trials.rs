@@ -1,0 +1,202 @@
+//! The start and the end of a world of logs, and the *trials*, which time a backlog without faults.
+
+use std::time::Duration;
+
+use smalti_sim::sleep;
+
+use super::calls::{Health, Job, JobKind, TypedLog, WORKERS, WorkerPlan};
+use crate::api::actions::{Argument, LogCall};
+use crate::api::engine::{Completion, Script};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// The consumer group of a trial, which has the default settings.
+const TIMED: &str = "timed";
+/// The time in which the calls end, and then the messages. It is twice the command timeout, and
+/// covers the expiry of a session, the longest backoff and a head start.
+const ENDS_WITHIN: Duration = Duration::from_secs(90);
+/// The number of messages that starve one worker if they always fail, and always come first.
+const POISON_MESSAGES: usize = 8;
+
+/// The step that has selected the trial.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TrialRequest {
+    pub(super) call: LogCall,
+    pub(super) node: usize,
+    pub(super) argument: Argument,
+}
+
+#[derive(Debug)]
+struct Trial {
+    /// The number of workers on each node.
+    workers: Vec<usize>,
+    sick_node: Option<usize>,
+    batch: usize,
+    job_length: Duration,
+    /// The number of messages that precede the jobs, and always fail.
+    poison: usize,
+    jobs: usize,
+    key: Option<u8>,
+    /// The time for which all jobs fail, from the end of the first ones.
+    outage: Duration,
+    /// The time in which all jobs must be processed.
+    limit: Duration,
+}
+
+impl Trial {
+    fn new(request: TrialRequest, nodes: usize, leader: usize, round_trip: Duration) -> Self {
+        let TrialRequest { node, argument, .. } = request;
+        // A client waits for a message, claims it, reads it, and acknowledges it.
+        let cycle = |job_length: Duration| job_length + 6 * round_trip + SECOND / 20;
+        let sick_node = Some(argument.choose([leader, leader, node])).filter(|_| nodes > 1);
+        let mut trial = Self {
+            workers: vec![1; nodes],
+            sick_node: None,
+            batch: 1,
+            job_length: SECOND / 10,
+            poison: 0,
+            jobs: 5,
+            key: None,
+            outage: Duration::ZERO,
+            limit: Duration::ZERO,
+        };
+        match request.call {
+            LogCall::TimeBacklog => {
+                trial.sick_node = sick_node;
+                trial.job_length = 10 * SECOND;
+                trial.jobs = 12 * (nodes - usize::from(sick_node.is_some()));
+                trial.limit = 2 * 12 * cycle(trial.job_length);
+            }
+            LogCall::TimeHotKey => {
+                trial.sick_node = sick_node;
+                trial.batch = 64;
+                trial.jobs = argument.choose([40, 10, 10, 10]);
+                trial.key = Some(0);
+                trial.limit = trial.jobs as u32 * (cycle(trial.job_length) + SECOND);
+            }
+            LogCall::TimeOutage => {
+                trial.workers[node] = argument.choose([1, 2, 4, 8, 24]);
+                trial.job_length = 10 * SECOND;
+                trial.jobs = 6 * trial.workers.iter().sum::<usize>();
+                trial.outage = argument.choose([SECOND / 2, 2 * SECOND, 5 * SECOND]);
+                trial.limit = 2 * 6 * cycle(trial.job_length);
+            }
+            _ => {
+                trial.workers = (0..nodes).map(|it| usize::from(it == node)).collect();
+                trial.poison = POISON_MESSAGES;
+                let attempts = 10 * trial.poison + trial.jobs;
+                trial.limit = 2 * attempts as u32 * cycle(trial.job_length);
+            }
+        }
+        trial
+    }
+}
+
+impl Script {
+    fn all_nodes(&self) -> Vec<usize> {
+        (0..self.run.setup.nodes.len()).collect()
+    }
+
+    pub(in crate::api) async fn open_log(&self) {
+        self.on_each(&self.all_nodes(), "join", async |process| {
+            Ok(process.join(WORKERS).await.map(drop)?)
+        })
+        .await;
+    }
+
+    /// Replaces all workers with healthy ones, and checks the consumer group once it is idle.
+    pub(in crate::api) async fn finish_log(&self, steps: &[Completion]) {
+        self.repair_all().await;
+        let have_ended = || steps.iter().all(Completion::is_done);
+        if !self.wait(ENDS_WITHIN, have_ended).await {
+            self.journal().time_out("a call does not end".to_owned());
+        }
+        let plan = WorkerPlan {
+            batch: 64,
+            ..WorkerPlan::new(Health::Draining)
+        };
+        self.replace_workers(|_| vec![plan]);
+        let audit = self.send(0, async |process| {
+            while process.group_status().await.is_none_or(|it| it.lag > 0) {
+                sleep(SECOND / 2).await;
+            }
+            let letters = process.dead_letters().await.map_err(|it| it.to_string());
+            let checked = letters.and_then(|it| process.journal().check_consumer_group(&it));
+            checked.unwrap_or_else(|violation| process.fail(violation));
+        });
+        if !self.wait(ENDS_WITHIN, || audit.is_done()).await {
+            let violation = "after the last step, healthy workers do not complete all messages";
+            self.journal().time_out(violation.to_owned());
+        }
+        let trial = self.journal().logs.trial;
+        if let Some(request) = trial.filter(|_| !self.journal().has_failed()) {
+            self.run_trial(request).await;
+        }
+    }
+
+    fn replace_workers(&self, plans_of: impl Fn(usize) -> Vec<WorkerPlan>) {
+        for node in self.all_nodes() {
+            let plans = plans_of(node);
+            self.send(node, async move |process| {
+                process.stop_workers();
+                plans.into_iter().for_each(|it| process.spawn_worker(it));
+            });
+        }
+    }
+
+    async fn run_trial(&self, request: TrialRequest) {
+        let nodes = self.all_nodes();
+        self.on_each(&nodes, "join", async |process| {
+            process.stop_workers();
+            process.join(TIMED).await?;
+            if let TypedLog::Member(log) = process.log().await {
+                process.journal().logs.leader = log.status().leader;
+            }
+            Ok(())
+        })
+        .await;
+        let leader = self.journal().logs.leader;
+        let mut leaders = nodes.iter().copied();
+        let Some(leader) = leaders.find(|it| Some(self.journal().peer_of(*it)) == leader) else {
+            return self.journal().time_out("the log has no leader".to_owned());
+        };
+        let round_trip = self.run.setup.round_trip();
+        let trial = Trial::new(request, nodes.len(), leader, round_trip);
+        let Trial {
+            poison, jobs, key, ..
+        } = trial;
+        self.on_each(&[0], "append", async move |process| {
+            let job = |kind| Job { kind, key };
+            process.append(job(JobKind::Poison), poison).await;
+            process.append(job(JobKind::Valid), jobs).await;
+            Ok(())
+        })
+        .await;
+        self.replace_workers(|node| {
+            let plan = WorkerPlan {
+                group: TIMED,
+                health: match trial.sick_node {
+                    Some(sick) if sick == node => Health::Retries,
+                    _ => Health::Healthy,
+                },
+                batch: trial.batch,
+                job_length: trial.job_length,
+            };
+            vec![plan; trial.workers[node]]
+        });
+        let first = self.journal().logs.deliveries.len();
+        let start = self.journal().stamp().plus(trial.job_length);
+        self.journal().logs.outage = Some(start.until(start).extended(trial.outage));
+        let processed = || {
+            let journal = self.journal();
+            let deliveries = journal.logs.deliveries[first..].iter();
+            deliveries.filter(|it| it.is_processed).count()
+        };
+        if !self.wait(trial.limit, || processed() >= jobs).await {
+            let violation = format!(
+                "the workers miss the limit of a trial: {} jobs of {trial:?}",
+                processed()
+            );
+            self.journal().time_out(violation);
+        }
+    }
+}
