@@ -87,11 +87,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Moves the consumer group `name` to `offset`, in order to repeat or to skip messages.
     ///
     /// The consumer group forgets its progress, and delivers all messages from `offset` on, each
-    /// starting with its first attempt. Its workers stay joined. Its dead letters remain, and are
-    /// delivered to the workers only if they are [requeued](Self::requeue_dead_letters).
+    /// starting with its first attempt. Its workers stay joined. It skips the offsets of its dead
+    /// letters, which remain. One that was [requeued](Self::requeue_dead_letters) before the move
+    /// is forgotten like any pending message.
     ///
-    /// Deliveries resume once those in flight have ended. An acknowledgement of such a delivery
-    /// does not complete its message.
+    /// Workers can still receive the messages that their nodes had claimed, and deliveries resume
+    /// once those have ended. An acknowledgement of such a delivery does not complete its message.
     ///
     /// # Errors
     /// - [`LogRefusal::OffsetOutOfRange`] if `offset` is neither retained nor the next offset.
@@ -104,10 +105,9 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// # Examples
     /// ```no_run
     /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
-    /// // Repeats the last ten messages.
+    /// // Repeats all retained messages.
     /// let offsets = log.offsets().await?;
-    /// let offset = offsets.end.saturating_sub(10).max(offsets.start);
-    /// log.move_consumer_group("mailer", offset).await?;
+    /// log.move_consumer_group("mailer", offsets.start).await?;
     /// # Ok(()) }
     /// ```
     #[doc(alias("seek", "reset", "rewind"))]

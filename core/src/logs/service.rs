@@ -201,9 +201,8 @@ impl LogService {
             for ((name, queue), batch) in queues {
                 let state = self.log.shared.state();
                 let available = state.available(name, *queue, claimant, end);
-                // Liveness: the next message of a busy key must not hide the other keys from a
-                // worker that has room for more.
-                let is_starved = *queue == Queue::Messages && available < Some(u64::from(*batch));
+                let is_starved =
+                    *queue == Queue::Messages && state.is_starved(name, available, *batch);
                 let may_admit = is_starved && !running.contains(name);
                 let chore = state.admission(name).filter(|_| may_admit);
                 drop(state);

@@ -159,7 +159,7 @@ pub const INNER_MESSAGES: [InnerMessage; 11] = [
         evaluate: log_command,
         floods: &[
             // Acknowledgements.
-            Flood::new(&[1, 1, b'a', 3], &[0, 0, 0], BATCH_MAX),
+            Flood::new(&[1, 1, b'a', 3], &[0; 4], BATCH_MAX),
             // Releases of dropped consumers.
             Flood::new(&[2, 0, 0, 1, 0, 0], &[3, 0], 8_192).followed_by(&[0, 0]),
         ],

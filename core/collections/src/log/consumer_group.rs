@@ -9,7 +9,7 @@
 //! Four rules govern the retries:
 //! 1. A failed message waits for its backoff, and then precedes new messages.
 //! 2. The nodes at which a message has failed wait longer, so other nodes have a head start.
-//! 3. After its tenth attempt, a message is delivered only if no other one is ready.
+//! 3. After its tenth attempt, a message gets only the room in a batch that no other one needs.
 //! 4. A message that has lost many deliveries is suspect, and a node holds one such message at a
 //!    time.
 //!
@@ -83,16 +83,6 @@ pub(super) struct Recipient {
     pub(super) node: PeerId,
     /// Whether the node holds no suspect message yet.
     pub(super) accepts_suspect: bool,
-}
-
-/// The messages that a queue can admit next.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum NewMessages {
-    None,
-    /// A node must first read their keys.
-    Keyed,
-    /// A claim admits up to this many.
-    Unkeyed(u64),
 }
 
 /// The holder of a message that is in flight.
@@ -366,19 +356,23 @@ impl ConsumerGroup {
         })
     }
 
-    /// Returns the number of messages that a node should claim.
-    pub(super) fn available(&self, queue: Queue, recipient: Recipient, new: NewMessages) -> u64 {
-        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| match new {
-            // Liveness: keys are read only for a worker that lacks messages.
-            NewMessages::Keyed if it.is_deferred() => 0,
-            _ if it.is_suspect => 1,
-            _ => offsets.len() as u64,
+    /// Returns whether a ready message follows the new ones.
+    pub(super) fn has_deferred(&self) -> bool {
+        let mut ready = self.ready[Queue::Messages as usize].keys();
+        ready.next_back().is_some_and(Placement::is_deferred)
+    }
+
+    /// Returns the number of messages that a node should claim, if `unkeyed` new ones follow.
+    pub(super) fn available(&self, queue: Queue, recipient: Recipient, unkeyed: u64) -> u64 {
+        let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| {
+            if it.is_suspect {
+                1
+            } else {
+                offsets.len() as u64
+            }
         };
         let ready: u64 = self.claimable(queue, recipient).map(len).sum();
-        match new {
-            NewMessages::Unkeyed(count) => ready + count.min(self.room()),
-            NewMessages::Keyed | NewMessages::None => ready,
-        }
+        ready + unkeyed.min(self.room())
     }
 
     /// Returns the owner of a delivery that is in flight.
@@ -500,7 +494,7 @@ impl ConsumerGroup {
         let (deferred, preferred): (Vec<_>, Vec<_>) = self
             .claimable(queue, recipient)
             .partition(|(it, _)| it.is_deferred());
-        let deferred = DeliveryBatch::select(deferred, limit).offsets;
+        let deferred = DeliveryBatch::select(deferred, limit);
         let DeliveryBatch { mut offsets, limit } = DeliveryBatch::select(preferred, limit);
         while offsets.len() < limit
             && queue == Queue::Messages
@@ -512,8 +506,11 @@ impl ConsumerGroup {
             self.admit(config, None);
             offsets.extend(self.is_pending(offset).then_some(offset));
         }
-        if offsets.is_empty() {
-            offsets = deferred;
+        // Liveness: with a steady producer, every claim finds a new message. A suspect message has
+        // a lower limit, and needs a batch to itself.
+        if offsets.is_empty() || deferred.limit == limit {
+            let room = limit.saturating_sub(offsets.len());
+            offsets.extend(deferred.offsets.into_iter().take(room));
         }
         offsets.retain(|offset| self.is_readable(*offset, context));
         offsets.sort_unstable();
@@ -744,7 +741,9 @@ impl ConsumerGroup {
         self.moves += 1;
         self.next = offset;
         self.keys = KeyQueues::default();
+        // A requeued dead letter that waits for its key has a copy, or is still held.
         self.copies.retain(|it, _| self.messages.contains_key(it));
+        self.held.retain(|it| self.messages.contains_key(it));
         let pending = self.messages.iter();
         let pending = pending.filter(|(_, it)| it.queue == Queue::Messages);
         for offset in Vec::from_iter(pending.map(|(offset, _)| *offset)) {

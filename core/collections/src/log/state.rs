@@ -15,7 +15,7 @@ use super::commands::{
     LogRefusal, NAME_LEN_MAX, PRODUCERS_MAX, Queue, Release, StoredMessage, UpdateId,
     WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate,
 };
-use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, NewMessages, Recipient};
+use super::consumer_group::{ConsumerGroup, DeliveryEnd, DeliveryOwner, Recipient};
 use super::ids::{IdHash, IdTable};
 use super::keys::{MessageKey, split_key};
 use super::producers::{Appended, Deduplication, ProducerProgress, ProducerSequence};
@@ -609,18 +609,24 @@ impl LogState {
         end: u64,
     ) -> Option<u64> {
         let group = self.groups.get(name)?;
-        let new = match queue {
-            Queue::Messages if group.next >= self.keyed_until => {
-                NewMessages::Unkeyed(end.saturating_sub(group.next))
-            }
-            Queue::Messages if self.admission(name).is_some() => NewMessages::Keyed,
-            Queue::Messages | Queue::DeadLetters => NewMessages::None,
-        };
+        let is_unkeyed = queue == Queue::Messages && group.next >= self.keyed_until;
+        let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
         let recipient = Recipient {
             node,
             accepts_suspect: self.accepts_suspect(session),
         };
-        Some(group.available(queue, recipient, new))
+        Some(group.available(queue, recipient, unkeyed))
+    }
+
+    /// Returns whether a node should start an [admission](Self::admission) for a worker that wants
+    /// `batch` messages, of which `available` are ready.
+    ///
+    /// Liveness: neither the next message of a busy key nor the messages that always fail must hide
+    /// the other keys.
+    #[must_use]
+    pub fn is_starved(&self, name: &str, available: Option<u64>, batch: u32) -> bool {
+        let group = self.groups.get(name);
+        available < Some(batch.into()) || group.is_some_and(ConsumerGroup::has_deferred)
     }
 
     /// Returns the messages that the consumer group `name` cannot deliver without their keys.

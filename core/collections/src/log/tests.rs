@@ -115,7 +115,7 @@ impl TestLog {
         for ((group, queue), batch) in self.nodes[node].watched() {
             let claimant = self.nodes[node].claimant();
             let available = |log: &Self| log.state.available(&group, queue, claimant, end);
-            while available(self) < Some(batch.into())
+            while self.state.is_starved(&group, available(self), batch)
                 && let Some(chore) = self.state.admission(&group)
             {
                 self.do_chore(chore);

@@ -85,6 +85,18 @@ struct PendingWatch {
 }
 
 impl PendingWatch {
+    /// Continues after the last `progress` of the link, and ignores its later progress.
+    fn leave_link(&mut self, progress: Option<(u64, Version)>) {
+        if let Some((number, (count, version))) = self.number.take().zip(progress)
+            && number <= count
+            && self.since.is_none_or(|since| {
+                since.generation == version.generation && since.index < version.index
+            })
+        {
+            self.since = Some(version);
+        }
+    }
+
     fn request(&mut self, id: u64, count: &mut u64) -> ClientMessage {
         *count += 1;
         self.number = Some(*count);
@@ -274,14 +286,7 @@ impl ClientMachine {
             .take()
             .filter(|_| !mutant!(self.config, WatchProgressIgnored));
         for watch in self.watches.values_mut() {
-            if let Some((number, (count, version))) = watch.number.take().zip(progress)
-                && number <= count
-                && watch.since.is_none_or(|since| {
-                    since.generation == version.generation && since.index < version.index
-                })
-            {
-                watch.since = Some(version);
-            }
+            watch.leave_link(progress);
         }
         // Without a leader, the session marks all commands for resending.
         self.session.outgoing(now, None, Term::default());
@@ -475,7 +480,7 @@ impl ClientMachine {
                 if let Some(watch) = self.watches.get_mut(&id)
                     && !mutant!(self.config, MovedWatchProgresses)
                 {
-                    watch.number = None;
+                    watch.leave_link(self.progress);
                 }
             }
             (GatewayMessage::Answered(id, result), _) => {

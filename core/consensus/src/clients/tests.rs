@@ -332,6 +332,7 @@ fn assert_moved_changes_are_requested_again(config: Config) {
     for id in 0..2 {
         client.watch(id, bytes::Bytes::new(), Some(at(1)));
     }
+    client.receive(NOW, GatewayMessage::Progress(2, at(5)));
     client.receive(NOW, GatewayMessage::Moved(0));
     client.receive(NOW, GatewayMessage::Progress(2, at(9)));
     client.attach(NOW, true);
@@ -343,7 +344,7 @@ fn assert_moved_changes_are_requested_again(config: Config) {
     };
     assert_eq!(
         client.poll_reads(NOW),
-        [watch(0, 1), watch(1, 9)],
+        [watch(0, 5), watch(1, 9)],
         "a watch skips no changes"
     );
 }

@@ -525,15 +525,18 @@ impl GatewayStream {
         let mut writer = ResultWriter::new(id, self.paths.clone(), ResultParts::default());
         let may_write = self.may_write;
         self.spawn(id, async move {
-            let output = ReadOutput::Remote(&mut writer);
-            let mut context = ReadContext {
-                groups: &groups,
-                queue: &member,
-                may_write,
-                output,
-            };
-            let result = service.read(&query, &mut context).await;
-            writer.finish(result).await;
+            loop {
+                let mut context = ReadContext {
+                    groups: &groups,
+                    queue: &member,
+                    may_write,
+                    output: ReadOutput::Remote(&mut writer),
+                };
+                let result = service.read(&query, &mut context).await;
+                if !writer.discard_trial() {
+                    return writer.finish(result).await;
+                }
+            }
         });
         // Flow control does not limit this work, which can include a discarded long result.
         cooperate().await;

@@ -44,6 +44,8 @@ pub(super) struct ResultPaths {
     ended: mpsc::UnboundedSender<u64>,
     /// See [`ReadContext::turn`](crate::groups::ReadContext::turn).
     turns: Arc<Semaphore>,
+    /// The permit of the read that runs without a turn, to find out whether its result is short.
+    trial: Arc<Semaphore>,
     /// The unused streams for long results, least recently used first, with one permit for each.
     idle: Mutex<VecDeque<LinkSender<ClientProtocol>>>,
     permits: Arc<Semaphore>,
@@ -58,6 +60,7 @@ impl ResultPaths {
             short: short_sender,
             ended: ended_sender,
             turns: Arc::new(Semaphore::new(RESULT_STREAMS)),
+            trial: Arc::new(Semaphore::new(1)),
             permits: Arc::new(Semaphore::new(streams.len())),
             idle: Mutex::new(streams),
             long_messages: AtomicU64::new(0),
@@ -80,12 +83,23 @@ struct UsedStream {
     _permit: OwnedSemaphorePermit,
 }
 
+/// What a read knows about its need for a turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TurnState {
+    Unknown,
+    /// All turns are taken, so the read may only produce a short result.
+    Trial,
+    /// The result of the trial was long.
+    Required,
+}
+
 /// Sends one result. If it is dropped early, the client ignores the parts that it has sent.
 pub(super) struct ResultWriter {
     id: u64,
     paths: Arc<ResultPaths>,
     parts: ResultParts,
     turn: Option<OwnedSemaphorePermit>,
+    turn_state: TurnState,
     stream: Option<UsedStream>,
 }
 
@@ -97,8 +111,21 @@ impl ResultWriter {
             paths,
             parts,
             turn: None,
+            turn_state: TurnState::Unknown,
             stream: None,
         }
+    }
+
+    /// Discards the result if it is long and was produced without a turn. Returns whether the read
+    /// must be repeated for that reason.
+    pub(super) fn discard_trial(&mut self) -> bool {
+        let must_repeat = self.turn_state == TurnState::Trial && self.parts.is_long();
+        if must_repeat {
+            self.parts = ResultParts::default();
+            self.turn = None;
+            self.turn_state = TurnState::Required;
+        }
+        must_repeat
     }
 
     /// Writes the pending parts of a long result, and returns its stream.
@@ -160,13 +187,23 @@ impl ResultWriter {
 
 impl RemoteOutput for ResultWriter {
     fn turn(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.turn = self.paths.turns.clone().acquire_owned().await.ok() })
+        // Liveness: a long result holds its turn until it is sent, so a short one must not wait.
+        let is_taken = self.paths.turns.available_permits() == 0;
+        let mut permits = self.paths.turns.clone();
+        if is_taken && self.turn_state == TurnState::Unknown {
+            self.turn_state = TurnState::Trial;
+            permits = self.paths.trial.clone();
+        }
+        Box::pin(async { self.turn = permits.acquire_owned().await.ok() })
     }
 
     fn send(&mut self, part: Bytes) -> BoxFuture<'_, Result<(), ServiceError>> {
         self.parts.push(part);
         Box::pin(async {
             if self.parts.is_long() {
+                if self.turn_state == TurnState::Trial {
+                    return Err(ServiceError::Unavailable);
+                }
                 let written = self.write_parts().await;
                 written.map_err(|_| ServiceError::Unavailable)?;
             }

@@ -10,7 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{self, FrameError};
 use smalti_consensus::clients::{
     ClientId, ClientOpening, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
-    KeyFilter, LinkNumber, MESSAGE_LEN_MAX, RESULT_STREAMS, Service,
+    KeyFilter, LinkNumber, MESSAGE_LEN_MAX, Service,
 };
 use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{GroupSession, MemberProof, SessionKind};
@@ -154,7 +154,8 @@ async fn respond(
             }
             Service::Events(..) => None,
         };
-        let overhead = STREAM_OVERHEAD * streams.as_ref().map_or(1, |_| 2 + RESULT_STREAMS);
+        // An idle stream for long results has neither a task nor a buffer.
+        let overhead = STREAM_OVERHEAD * (1 + usize::from(streams.is_some()));
         // The node disconnects the oldest clients if their buffers exceed its budget.
         let reservation = permit.without_deadline();
         let charge = |bytes| {

@@ -194,7 +194,7 @@ pub(super) fn plan_consumer_group(
         ConsumerGroupAction::Move(offset) => (
             ConsumerGroupChange::Move { offset },
             format!(
-                "has unfinished messages ({lag}). It will NEVER deliver those before offset \
+                "has unfinished messages ({lag}). It will SKIP those before offset \
                  {offset}, and will deliver all later messages ({}), including the acknowledged \
                  ones.",
                 log.offsets.end.saturating_sub(offset)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use smalti::functions::CallError;
+use smalti_core::runtime::limits::KEEP_ALIVE_INTERVAL;
 
 use super::records::{Execution, HandlerRecord, ProbeRecord, RpcRecord};
 use super::steps::{CallerKind, HandlerKind};
@@ -170,7 +171,12 @@ impl Journal {
             NodeAction::Crash if is_own => return false,
             // The node knows that its peers have closed their connections.
             NodeAction::Freeze if is_own && fault.period.length() > LONG_FREEZE => fault.period,
-            _ => fault.period.extended(FAILOVER),
+            // The first keep-alive packet without an answer restarts the idle timeout (RFC 9000,
+            // section 10.1).
+            _ => {
+                let unnoticed = KEEP_ALIVE_INTERVAL + self.setup.longest_round_trip();
+                fault.period.extended(FAILOVER + unnoticed)
+            }
         };
 
         (is_own || is_of_handler) && period.overlaps(call.period)

@@ -140,6 +140,22 @@ fn poison_messages_do_not_starve_the_others(mut log: TestLog) {
     assert_eq!(attempts, [15; 3], "the poison messages take turns");
 }
 
+#[test]
+fn a_message_that_has_failed_often_fills_a_batch_of_new_ones() {
+    let mut log = TestLog::new(None);
+    let worker = log.join(0);
+    log.append(".");
+    for _ in 0..11 {
+        let (delivery, _) = log.wait_for_message(worker);
+        log.retry_immediately(delivery);
+    }
+    log.run(SECOND);
+    log.append("...");
+    let offsets = |batch: Vec<Granted>| Vec::from_iter(batch.iter().map(|it| it.claimed.offset));
+    assert_eq!(offsets(log.recv(worker, 2)), [1, 2]);
+    assert_eq!(offsets(log.recv(worker, 2)), [0, 3]);
+}
+
 const RULES: [MutantTest<TestLog>; 4] = [
     (
         Mutant::RetryWithoutBackoff,

@@ -639,3 +639,53 @@ fn a_moved_consumer_group_delivers_exactly_the_messages_from_its_new_offset() {
         Ok(())
     });
 }
+
+#[test]
+fn a_move_past_a_requeued_dead_letter_releases_the_retention() {
+    run(1, async |cluster| {
+        let [log] = cluster.open(["a"], &in_memory()).await;
+        log.set_retention(Retention::default().max_messages(2))
+            .await?;
+        let mut worker = join(&log).await;
+        log.with_key("key").append(0).await?;
+        log.with_key("key").append(1).await?;
+        next(&mut worker, 0, 1).await.reject("invalid").await?;
+        // The dead letter has no copy yet, and waits for its key.
+        log.requeue_dead_letters(WORKERS, ..).await?;
+        log.move_consumer_group(WORKERS, 2).await?;
+        for offset in 2..10 {
+            log.append(offset).await?;
+            next(&mut worker, offset, 1).await.ack().await?;
+        }
+        sleep(10 * SECOND).await;
+        assert_eq!(log.offsets().await?, 8..10);
+        Ok(())
+    });
+}
+
+#[cfg(feature = "long")]
+#[test]
+fn keys_resume_after_many_failures_while_a_producer_continues() {
+    run(3, async |cluster| {
+        let logs = cluster.open(MEMBERS, &in_memory()).await;
+        let links = smalti_sim::faults::LinkFaults::constant(SECOND / 40);
+        cluster.control().links(links);
+        let mut worker = join(&logs[0]).await;
+        let producer = logs[1].with_key("key");
+        producer.append(0).await?;
+        for attempt in 1..=11 {
+            let delivery = next(&mut worker, 0, attempt).await;
+            let delay = if attempt < 11 { Duration::ZERO } else { SECOND };
+            delivery.retry_after(delay).await?;
+        }
+        // A further message arrives during each command that reads keys.
+        let produce = futures_util::stream::iter(1..).then(async |message| {
+            sleep(SECOND / 100).await;
+            producer.append(message)
+        });
+        smalti_core::select! {
+            () = produce.for_each_concurrent(None, |it| it.map(drop)) => unreachable!(),
+            _ = next(&mut worker, 0, 12) => Ok(()),
+        }
+    });
+}

@@ -3,6 +3,7 @@
 use futures_util::future::{join, try_join_all};
 use smalti_core::collections::Map;
 use smalti_core::leases::Leases;
+use smalti_core::logs::Log;
 use smalti_core::primitives::Bytes;
 use smalti_core::select;
 use smalti_sim::faults::LinkFaults;
@@ -114,6 +115,26 @@ fn short_reads_wait_neither_for_large_writes_nor_for_large_results() {
             }
             assert_eq!(client.get(&0).await?, Some(blob(600_000)));
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_short_message_does_not_wait_for_the_turns_of_large_ones() {
+    run(1, async |cluster| {
+        let member = cluster.node("a");
+        let log = Log::<Bytes>::builder(&member, "blobs")
+            .online_writer()
+            .await?;
+        log.append(blob(1)).await?;
+        log.append(blob(400_000)).await?;
+        limit_bandwidth(cluster, &["a"]);
+        let node = cluster.node(OUTSIDER);
+        let client = Log::<Bytes>::builder(&node, "blobs").client().await?;
+        let short = async || assert_eq!(client.read(0).await.unwrap(), blob(1));
+        let reads = try_join_all((0..10).map(|_| client.read(1)));
+        let read = assert_not_delayed(cluster, reads, short).await?;
+        assert_eq!(read, vec![blob(400_000); 10]);
         Ok(())
     });
 }
