@@ -679,10 +679,9 @@ fn keys_resume_after_many_failures_while_a_producer_continues() {
             delivery.retry_after(delay).await?;
         }
         // A further message arrives during each command that reads keys.
-        let produce = futures_util::stream::iter(1..).then(async |message| {
-            sleep(SECOND / 100).await;
-            producer.append(message)
-        });
+        let produce = futures_util::stream::iter(1..)
+            .then(|message| sleep(SECOND / 100).map(move |()| message))
+            .map(|message| producer.append(message));
         smalti_core::select! {
             () = produce.for_each_concurrent(None, |it| it.map(drop)) => unreachable!(),
             _ = next(&mut worker, 0, 12) => Ok(()),
