@@ -6,8 +6,8 @@ use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::protocol::{
-    AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, Request, VerifiedMember,
-    pipe, recv_part, send_parts, session,
+    AdminAccepted, AdminMessage, AdminProtocol, Command, Exchange, OperationError, Request,
+    VerifiedMember, exchange, pipe, recv_part, send_parts, session,
 };
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
@@ -129,15 +129,16 @@ impl<'a> AdminClient<'a> {
     ) -> Result<(Link<AdminProtocol>, VerifiedMember), OperationError> {
         let peer = self.peer;
         let group = self.group;
-        let mut link = self.connections.open::<AdminProtocol>(peer).await?;
-        let session = session(&link, group);
-        let request = Request {
-            group,
-            command,
-            proof: OperatorProof::new(&session, &self.keys),
+        let request = |link: &Link<AdminProtocol>| {
+            AdminMessage::Request(Request {
+                group,
+                command,
+                proof: OperatorProof::new(&session(link, group), &self.keys),
+            })
         };
-        link.send(&AdminMessage::Request(request)).await?;
-        let Some(AdminMessage::Answer(answer)) = link.recv().await? else {
+        let Exchange { link, response } = exchange(self.connections, peer, request).await?;
+        let session = session(&link, group);
+        let Some(AdminMessage::Answer(answer)) = response else {
             return Err(LinkError::NoResponse { peer }.into());
         };
         let AdminAccepted {

@@ -12,7 +12,7 @@ use smalti_base::wire::bounded_list;
 use smalti_consensus::MEMBERS_MAX;
 use smalti_consensus::{Generation, Index, Role, Term};
 
-use super::protocol::{AdminMessage, AdminProtocol};
+use super::protocol::{AdminMessage, Exchange, exchange};
 use crate::collections::CollectionKind;
 use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
@@ -383,18 +383,24 @@ pub(crate) async fn inspect(
     peer: PeerId,
     groups: Option<Vec<GroupId>>,
 ) -> Result<Inspection, LinkError> {
-    let mut link = connections.open::<AdminProtocol>(peer).await?;
-    let (reports_max, request) = match groups {
-        Some(groups) => (groups.len(), AdminMessage::InspectGroups(groups)),
-        None => (REPORTS_MAX, AdminMessage::Inspect),
+    let reports_max = groups.as_ref().map_or(REPORTS_MAX, Vec::len);
+    let request = |_: &_| match &groups {
+        Some(groups) => AdminMessage::InspectGroups(groups.clone()),
+        None => AdminMessage::Inspect,
     };
-    link.send(&request).await?;
+    let Exchange {
+        mut link,
+        mut response,
+    } = exchange(connections, peer, request).await?;
     let mut inspection = Inspection::default();
-    for _ in 0..reports_max {
-        let Some(AdminMessage::Report(report)) = link.recv().await? else {
+    for remaining in (0..reports_max).rev() {
+        let Some(AdminMessage::Report(report)) = response.take() else {
             break;
         };
         inspection.add(report);
+        if remaining > 0 {
+            response = link.recv().await?;
+        }
     }
     Ok(inspection)
 }

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::GroupId;
+use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, bounded_list};
 use smalti_consensus::keys::{GroupSession, MemberProof, OperatorProof, SessionKind};
@@ -14,8 +14,8 @@ use smalti_discovery::GROUPS_MAX;
 use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::inspection::Report;
-use crate::connections::LinkError;
 use crate::connections::link::{Access, Link, LinkSender, Protocol};
+use crate::connections::{Connections, LinkError};
 use crate::groups::{BackupError, Operation, OperationRefused};
 use crate::task::Tasks;
 
@@ -56,6 +56,15 @@ pub(crate) enum AdminMessage {
     InspectGroups(
         #[serde(deserialize_with = "bounded_list::vec::<_, _, GROUPS_MAX>")] Vec<GroupId>,
     ),
+}
+
+impl AdminMessage {
+    /// Returns whether the peer may receive this request twice. The other requests follow a
+    /// verification, so their connection is not idle.
+    fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Request(Request { command: Command::Operate(operation), .. })
+            if *operation != Operation::Forget)
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -121,6 +130,37 @@ pub(crate) enum OperationError {
     /// The node is unreachable or did not respond. The operation may have taken effect.
     #[error(transparent)]
     Link(#[from] LinkError),
+}
+
+/// A link, and the first message that the peer has sent on it.
+pub(super) struct Exchange {
+    pub(super) link: Link<AdminProtocol>,
+    pub(super) response: Option<AdminMessage>,
+}
+
+/// Opens a link to `peer`, sends the request that `build` returns for it, and awaits the response.
+///
+/// A request can cross the peer's close of an unused connection, and is then sent once more.
+pub(super) async fn exchange(
+    connections: &Connections,
+    peer: PeerId,
+    build: impl Fn(&Link<AdminProtocol>) -> AdminMessage,
+) -> Result<Exchange, LinkError> {
+    let mut may_repeat = true;
+    loop {
+        let attempt = async {
+            let mut link = connections.open::<AdminProtocol>(peer).await?;
+            let request = build(&link);
+            may_repeat &= request.is_repeatable();
+            link.send(&request).await?;
+            let response = link.recv().await?;
+            Ok::<_, LinkError>(Exchange { link, response })
+        };
+        match attempt.await {
+            Err(error) if may_repeat && error.is_routine_close() => may_repeat = false,
+            result => return result,
+        }
+    }
 }
 
 /// Returns the session to which the proofs on `link` are bound.

@@ -90,6 +90,15 @@ pub enum LinkError {
 }
 
 impl LinkError {
+    /// Returns whether the peer has closed a connection only because it did not need it any longer.
+    pub(crate) fn is_routine_close(&self) -> bool {
+        let (Self::Connection(error) | Self::Stream(StreamError::Connection(error))) = self else {
+            return false;
+        };
+        matches!(error, ConnectionError::ClosedByPeer { code, .. }
+            if [CloseCode::IDLE, CloseCode::REPLACED].contains(code))
+    }
+
     /// Returns the code with which a connection is closed because of this error.
     #[must_use]
     pub const fn close_code(&self) -> CloseCode {

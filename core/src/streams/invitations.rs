@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::wire::{CloseCode, PeerAddr};
+use smalti_base::wire::PeerAddr;
 use smalti_discovery::{Catalog, PeerEntry};
 use smalti_messaging::streams::interest::{
     ANSWER_TIMEOUT, ConsumedStreams, ConsumerWait, Invitation, InvitationFailure, KnownNodes,
@@ -21,7 +21,7 @@ use super::shared::ProducerCore;
 use super::subscription::Event;
 use crate::connections::LinkError;
 use crate::connections::link::Link;
-use crate::runtime::{ConnectionError, StreamError, oneshot};
+use crate::runtime::oneshot;
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
 use crate::tickets::Gate;
@@ -255,16 +255,6 @@ impl Streams {
     }
 }
 
-/// Returns whether the peer has closed a connection only because it did not need it any longer.
-fn is_routine_close(error: &LinkError) -> bool {
-    let (LinkError::Connection(error) | LinkError::Stream(StreamError::Connection(error))) = error
-    else {
-        return false;
-    };
-    matches!(error, ConnectionError::ClosedByPeer { code, .. }
-        if [CloseCode::IDLE, CloseCode::REPLACED].contains(code))
-}
-
 struct WaitDriver<'a> {
     streams: Streams,
     /// The tasks of the invitations.
@@ -298,7 +288,7 @@ impl MachineHost for WaitDriver<'_> {
                 self.tasks.spawn("invite consumers", async move {
                     let _ = inputs.send(match streams.invite(peer, &invitation).await {
                         Ok(()) => WaitInput::Answered(peer),
-                        Err(error) if is_routine_close(&error) => WaitInput::Interrupted(peer),
+                        Err(error) if error.is_routine_close() => WaitInput::Interrupted(peer),
                         Err(_) => WaitInput::Failed(peer),
                     });
                 });
