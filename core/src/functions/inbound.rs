@@ -1,6 +1,5 @@
 //! Drives the handler's end of a shared stream.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use smalti_base::wire::CloseCode;
 use smalti_messaging::functions::handler_stream::{
     CallEvent, HandlerInput, HandlerOutput, HandlerStream, ReceivedCall, UNSENT_MAX,
 };
-use smalti_messaging::functions::{CallId, CallRefusal, Response};
+use smalti_messaging::functions::{CallRefusal, IdMap, Response};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::call::{FunctionProtocol, READ_BATCH, unexpected_message};
@@ -38,7 +37,7 @@ struct InboundCalls {
     /// The room that the queued replies occupy.
     occupied: Option<OwnedSemaphorePermit>,
     /// Removing a sender cancels its call.
-    cancellers: BTreeMap<CallId, oneshot::Sender<()>>,
+    cancellers: IdMap<oneshot::Sender<()>>,
 }
 
 /// Serves a shared stream until its caller ends it, or until it exceeds the budget of its peer.
@@ -64,7 +63,7 @@ pub(super) async fn serve(
         outbox,
         reports,
         occupied: None,
-        cancellers: BTreeMap::new(),
+        cancellers: IdMap::default(),
     };
     let is_evicted = crate::select! {
         () = charge.evicted() => true,
@@ -141,7 +140,7 @@ impl InboundCalls {
                         });
                         next = event.map(|event| HandlerInput::Call(id, event));
                     }
-                    HandlerOutput::Release(id) => drop(self.cancellers.remove(&id)),
+                    HandlerOutput::Release(id) => drop(self.cancellers.remove(id)),
                     HandlerOutput::Send(message) => self.sender.queue(&message)?,
                     HandlerOutput::Violation => {
                         return Err(self.receiver.violation(unexpected_message()));

@@ -18,7 +18,7 @@ use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::caller_stream::{
     CallerInput, CallerOutput, CallerStream, QueuedCall, SharedOutcome, StartedCall,
 };
-use smalti_messaging::functions::{CallId, Message};
+use smalti_messaging::functions::{CallId, IdMap, Message};
 use tokio::sync::Notify;
 
 use super::attempt::{CallStream, lost};
@@ -87,7 +87,7 @@ struct StreamResources {
     machine: CallerStream,
     /// The connection, while the stream is open.
     connection: Option<ConnectionGuard>,
-    wakers: BTreeMap<CallId, Waker>,
+    wakers: IdMap<Waker>,
     /// The gates of the calls that require a ticket.
     gates: BTreeMap<CallId, Gate>,
     fetches: BTreeMap<CallId, Fetch>,
@@ -108,7 +108,7 @@ impl SharedStream {
             resources: Mutex::new(StreamResources {
                 machine: CallerStream::new(tasks.runtime().now()),
                 connection: None,
-                wakers: BTreeMap::new(),
+                wakers: IdMap::default(),
                 gates: BTreeMap::new(),
                 fetches: BTreeMap::new(),
             }),
@@ -150,7 +150,7 @@ impl SharedStream {
         while let Some(output) = resources.machine.poll_output() {
             match output {
                 CallerOutput::Wake(id) => {
-                    if let Some(waker) = resources.wakers.remove(&id) {
+                    if let Some(waker) = resources.wakers.remove(id) {
                         waker.wake();
                     }
                 }
@@ -250,7 +250,7 @@ impl SharedCall {
     /// See [`CallerStream::withdraw`].
     pub(super) fn withdraw(&self) -> SharedOutcome {
         self.stream.update(|it| {
-            it.wakers.remove(&self.id);
+            it.wakers.remove(self.id);
             it.gates.remove(&self.id);
             it.machine.withdraw(self.id)
         })

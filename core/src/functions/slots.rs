@@ -1,6 +1,5 @@
 //! Connects the tasks of a handler's calls to its [`Admission`], with one timer for all of them.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
@@ -9,7 +8,7 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::functions::admission::{Admission, AdmissionId, CallState, HandlerLimits};
-use smalti_messaging::functions::{Call, CallRefusal};
+use smalti_messaging::functions::{Call, CallRefusal, IdMap};
 use tokio::sync::Notify;
 
 use crate::runtime::Runtime;
@@ -26,7 +25,7 @@ pub(super) struct Slots {
 
 struct SlotsState {
     admission: Admission,
-    wakers: BTreeMap<AdmissionId, Waker>,
+    wakers: IdMap<Waker>,
     /// The time at which the timer fires.
     armed: Instant,
 }
@@ -39,7 +38,7 @@ impl Slots {
         let mut timer = Timer::new(runtime.clone());
         let state = Mutex::new(SlotsState {
             admission: Admission::new(limits),
-            wakers: BTreeMap::new(),
+            wakers: IdMap::default(),
             armed: Instant::FAR_FUTURE,
         });
         let slots = Arc::new(Self {
@@ -74,7 +73,7 @@ impl Slots {
         let output = input(state);
         let changed = state.admission.take_changed();
         changed
-            .filter_map(|id| state.wakers.remove(&id))
+            .filter_map(|id| state.wakers.remove(id))
             .for_each(Waker::wake);
         if let Some(timeout) = state
             .admission
@@ -153,7 +152,7 @@ impl Drop for CallSlot {
     fn drop(&mut self) {
         let now = self.slots.runtime.now();
         self.slots.update(|state| {
-            state.wakers.remove(&self.id);
+            state.wakers.remove(self.id);
             state.admission.remove(now, self.id);
         });
     }

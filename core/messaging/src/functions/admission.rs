@@ -16,7 +16,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::{Call, CallRefusal, PAYLOAD_LEN_MAX, metadata_len};
+use super::{Call, CallRefusal, IdMap, PAYLOAD_LEN_MAX, metadata_len};
 
 /// The maximum total size in bytes of the requests that a handler holds.
 const REQUESTS_LEN_MAX: usize = 64 << 20;
@@ -124,7 +124,7 @@ impl Usage {
 pub struct Admission {
     limits: HandlerLimits,
     next_id: AdmissionId,
-    calls: BTreeMap<AdmissionId, AdmittedCall>,
+    calls: IdMap<AdmittedCall>,
     queue: BTreeSet<AdmissionId>,
     timeouts: BTreeSet<(Instant, AdmissionId)>,
     /// The sizes of the last replies that wait in their slots.
@@ -161,6 +161,10 @@ impl Admission {
         self.total.calls < capacity
             && self.total.requests_len + len <= REQUESTS_LEN_MAX
             && (is_within_share || mutant!(NodeLimitIgnored))
+    }
+
+    fn call(&self, id: AdmissionId) -> &AdmittedCall {
+        self.calls.get(id).expect("the call should be admitted")
     }
 
     fn usage(&self, caller: &PeerId) -> Usage {
@@ -214,7 +218,7 @@ impl Admission {
     pub fn enqueue(&mut self, id: AdmissionId, rtt: impl FnOnce() -> Duration) {
         let Some(call) = self
             .calls
-            .get(&id)
+            .get(id)
             .filter(|it| it.state == CallState::Arriving)
         else {
             return;
@@ -241,7 +245,7 @@ impl Admission {
             self.replies.insert(id, len);
             let usage = Usage {
                 held_len: len,
-                ..self.calls[&id].usage
+                ..self.call(id).usage
             };
             self.charge(id, usage);
         }
@@ -253,7 +257,7 @@ impl Admission {
     ///
     /// Liveness: a reply on a slow link would otherwise occupy a slot without using it.
     fn release_slot(&mut self, id: AdmissionId, len: usize) -> bool {
-        let call = &self.calls[&id];
+        let call = self.call(id);
         let usage = Usage {
             replies_len: OVERHEAD + len,
             ..Usage::default()
@@ -272,7 +276,7 @@ impl Admission {
     /// Releases the capacity of a call that has ended.
     pub fn remove(&mut self, now: Instant, id: AdmissionId) {
         self.charge(id, Usage::default());
-        let Some(call) = self.calls.remove(&id) else {
+        let Some(call) = self.calls.remove(id) else {
             return;
         };
         self.timeouts.remove(&(call.timeout, id));
@@ -288,7 +292,7 @@ impl Admission {
 
     /// Sets the capacity that a call uses.
     fn charge(&mut self, id: AdmissionId, usage: Usage) {
-        let Some(call) = self.calls.get_mut(&id) else {
+        let Some(call) = self.calls.get_mut(id) else {
             return;
         };
         let old = std::mem::replace(&mut call.usage, usage);
@@ -338,7 +342,7 @@ impl Admission {
     #[must_use]
     pub fn state(&self, id: AdmissionId) -> &CallState {
         self.calls
-            .get(&id)
+            .get(id)
             .map_or(&CallState::Expired, |call| &call.state)
     }
 
@@ -348,7 +352,7 @@ impl Admission {
     }
 
     fn start(&mut self, id: AdmissionId) {
-        if let Some(call) = self.calls.get(&id) {
+        if let Some(call) = self.calls.get(id) {
             let deadline = call.deadline;
             let usage = Usage {
                 slots: 1,
@@ -364,7 +368,7 @@ impl Admission {
     }
 
     fn set(&mut self, id: AdmissionId, state: CallState, timeout: Instant) {
-        let Some(call) = self.calls.get_mut(&id) else {
+        let Some(call) = self.calls.get_mut(id) else {
             return;
         };
         self.timeouts.remove(&(call.timeout, id));

@@ -14,14 +14,14 @@
 //! An outcome remains until its caller takes it, so a withdrawal that races with the end of the
 //! stream finds the outcome.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant};
 
 use super::call::Failure;
-use super::{Call, CallId, Message, Response};
+use super::{Call, CallId, IdMap, Message, Response};
 
 /// A stream ends if no call has used it for between one and two of these intervals.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,7 +134,7 @@ enum StreamPhase {
 #[derive(Clone, Debug, Hash)]
 pub struct CallerStream {
     phase: StreamPhase,
-    calls: BTreeMap<CallId, OutboundCall>,
+    calls: IdMap<OutboundCall>,
     next_id: CallId,
     /// The id after that of the last written call. All queued calls have at least this id.
     unwritten: CallId,
@@ -154,7 +154,7 @@ impl CallerStream {
     pub fn new(now: Instant) -> Self {
         Self {
             phase: StreamPhase::Opening,
-            calls: BTreeMap::new(),
+            calls: IdMap::default(),
             next_id: 0,
             unwritten: 0,
             queued_len: 0,
@@ -187,7 +187,7 @@ impl CallerStream {
     /// Returns whether a call has neither been written nor ended.
     #[must_use]
     pub fn is_queued(&self, id: CallId) -> bool {
-        matches!(self.calls.get(&id), Some(OutboundCall::Queued { .. }))
+        matches!(self.calls.get(id), Some(OutboundCall::Queued { .. }))
     }
 
     /// Removes a call if it is still queued, and returns whether it did so.
@@ -207,7 +207,7 @@ impl CallerStream {
     }
 
     fn remove(&mut self, id: CallId) -> SharedOutcome {
-        match self.calls.remove(&id) {
+        match self.calls.remove(id) {
             Some(OutboundCall::Queued { call, .. }) => {
                 self.queued_len -= call.len();
                 SharedOutcome::NotStarted
@@ -237,11 +237,11 @@ impl CallerStream {
 
     /// Removes a call that has ended, and returns its outcome.
     pub fn take_outcome(&mut self, id: CallId) -> Option<SharedOutcome> {
-        let OutboundCall::Ended(outcome) = self.calls.get_mut(&id)? else {
+        let OutboundCall::Ended(outcome) = self.calls.get_mut(id)? else {
             return None;
         };
         let outcome = std::mem::replace(outcome, UNKNOWN);
-        self.calls.remove(&id);
+        self.calls.remove(id);
         Some(outcome)
     }
 
@@ -270,7 +270,7 @@ impl CallerStream {
         }
         batch.extend(self.cancelled.drain(..).map(Message::Cancel));
         let rest = self.queued_len.saturating_sub(BATCH_LEN);
-        for (&id, state) in self.calls.range_mut(self.unwritten..) {
+        for (id, state) in self.calls.range_mut(self.unwritten..self.next_id) {
             if self.queued_len <= rest {
                 break;
             }
@@ -324,7 +324,7 @@ impl CallerStream {
                 self.end_call(id, SharedOutcome::Answered(response, payload));
             }
             Message::Moved { id, token } if id < self.unwritten => {
-                if let Some(state @ OutboundCall::Written) = self.calls.get_mut(&id) {
+                if let Some(state @ OutboundCall::Written) = self.calls.get_mut(id) {
                     *state = OutboundCall::Moved;
                     self.outputs.push_back(CallerOutput::Fetch { id, token });
                 }
@@ -338,7 +338,7 @@ impl CallerStream {
 
     /// Sets the outcome of a written call, unless the call has ended or was withdrawn.
     fn end_call(&mut self, id: CallId, outcome: SharedOutcome) {
-        let Some(state @ (OutboundCall::Written | OutboundCall::Moved)) = self.calls.get_mut(&id)
+        let Some(state @ (OutboundCall::Written | OutboundCall::Moved)) = self.calls.get_mut(id)
         else {
             return;
         };
@@ -350,7 +350,7 @@ impl CallerStream {
     }
 
     fn end_fetch(&mut self, id: CallId, result: Result<(), Failure>) {
-        if !matches!(self.calls.get(&id), Some(OutboundCall::Moved)) {
+        if !matches!(self.calls.get(id), Some(OutboundCall::Moved)) {
             return;
         }
         let Err(failure) = result else {
@@ -368,7 +368,7 @@ impl CallerStream {
         self.phase = StreamPhase::Ended;
         self.queued_len = 0;
         self.cancelled.clear();
-        for (&id, state) in &mut self.calls {
+        for (id, state) in self.calls.range_mut(0..self.next_id) {
             *state = OutboundCall::Ended(match state {
                 OutboundCall::Queued { .. } => SharedOutcome::NotStarted,
                 // Safety: only the handler knows whether it has read a written call.
@@ -398,14 +398,14 @@ impl CallerStream {
     }
 
     fn has_pending_calls(&self) -> bool {
-        let is_pending = |state: &OutboundCall| !matches!(state, OutboundCall::Ended(_));
-        self.calls.values().any(is_pending)
+        let mut calls = self.calls.iter();
+        calls.any(|(_, state)| !matches!(state, OutboundCall::Ended(_)))
     }
 
     /// Returns whether no call remains, with or without an outcome.
     #[cfg(feature = "testing")]
     pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.calls.iter().next().is_none()
     }
 }
 
@@ -451,7 +451,7 @@ impl Machine for CallerStream {
 
     fn check_invariants(&self) {
         let mut queued_len = 0;
-        for (&id, state) in &self.calls {
+        for (id, state) in self.calls.iter() {
             match state {
                 OutboundCall::Queued { call, .. } => {
                     assert!(id >= self.unwritten, "call {id} was skipped");

@@ -6,13 +6,13 @@
 //!
 //! A call leaves any state with its answer or its cancellation, and `Moved` also with its fetch.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use smalti_base::time::Instant;
 use smalti_base::{Machine, mutant};
 
-use super::{CALL_LEN_MAX, Call, CallId, Message, Response, SHARED_LEN_MAX};
+use super::{CALL_LEN_MAX, Call, CallId, IdMap, Message, Response, SHARED_LEN_MAX};
 
 /// The size in bytes of the unsent responses at which no further call is read.
 pub const UNSENT_MAX: usize = 1 << 20;
@@ -79,7 +79,7 @@ enum InboundCall {
 /// [admission](super::admission) of each handler ends its calls.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct HandlerStream {
-    calls: BTreeMap<CallId, InboundCall>,
+    calls: IdMap<InboundCall>,
     /// The lowest id that the next call may have.
     unread: CallId,
     validating: usize,
@@ -134,7 +134,7 @@ impl HandlerStream {
 
     fn advance(&mut self, id: CallId, event: CallEvent) {
         // The events of a cancelled call are dropped.
-        let Some(state) = self.calls.get_mut(&id) else {
+        let Some(state) = self.calls.get_mut(id) else {
             return;
         };
         if *state == InboundCall::Validating {
@@ -160,7 +160,7 @@ impl HandlerStream {
     }
 
     fn release(&mut self, id: CallId) {
-        if let Some(state) = self.calls.remove(&id) {
+        if let Some(state) = self.calls.remove(id) {
             self.validating -= usize::from(state == InboundCall::Validating);
             self.outputs.push_back(HandlerOutput::Release(id));
         }
@@ -173,7 +173,7 @@ impl HandlerStream {
     /// Returns whether no call remains.
     #[cfg(feature = "testing")]
     pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.calls.iter().next().is_none()
     }
 }
 
@@ -202,7 +202,7 @@ impl Machine for HandlerStream {
     }
 
     fn check_invariants(&self) {
-        let states = self.calls.values();
+        let states = self.calls.iter().map(|(_, state)| state);
         let validating = states.filter(|it| **it == InboundCall::Validating).count();
         assert_eq!(self.validating, validating, "the count of calls is wrong");
     }

@@ -39,6 +39,7 @@ pub mod admission;
 pub mod call;
 pub mod caller_stream;
 pub mod handler_stream;
+mod id_map;
 mod message;
 #[cfg(feature = "testing")]
 pub mod model;
@@ -46,6 +47,7 @@ pub mod pool;
 #[cfg(test)]
 mod tests;
 
+pub use id_map::IdMap;
 pub use message::{
     CALL_LEN_MAX, Call, CallId, CallRefusal, FUNCTIONS_ALPN, FUNCTIONS_MAX, METADATA_LEN_MAX,
     Message, PAYLOAD_LEN_MAX, Response, SHARED_LEN_MAX, ServedFunctions, metadata_len,
