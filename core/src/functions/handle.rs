@@ -279,7 +279,10 @@ impl Functions {
                     caller,
                     call,
                     request: RequestPayload::Unread(Box::new(receiver)),
-                    admitted: Admitted::NotYet(self.0.tasks.runtime().now(), Some(permit)),
+                    admitted: Admitted::NotYet(
+                        self.0.tasks.runtime().now(),
+                        Some(Box::new(permit)),
+                    ),
                 };
                 server.serve(incoming, responder).await;
             }

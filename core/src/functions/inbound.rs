@@ -7,6 +7,7 @@ use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
+use smalti_messaging::functions::admission::RequestProgress;
 use smalti_messaging::functions::handler_stream::{
     CallEvent, HandlerInput, HandlerOutput, HandlerStream, ReceivedCall, UNSENT_MAX,
 };
@@ -167,7 +168,9 @@ impl InboundCalls {
         let caller = self.sender.peer();
         let is_authorized = server.is_authorized(&caller);
         let admitted = match is_authorized {
-            true => server.admit(now, caller, &call).map(Admitted::Yes),
+            true => server
+                .admit(now, caller, &call, RequestProgress::Received)
+                .map(Admitted::Yes),
             false if may_validate => Ok(Admitted::NotYet(now, None)),
             false => Err(CallRefusal::Busy),
         };

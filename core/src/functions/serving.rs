@@ -2,19 +2,19 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::stream::{BoxStream, CatchUnwind};
+use futures_util::{FutureExt, Stream, StreamExt};
 use smalti_base::id::{Digest, FunctionId, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 use smalti_discovery::EntryVersion;
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::admission::{CallState, HandlerLimits};
+use smalti_messaging::functions::admission::{CallState, HandlerLimits, RequestProgress};
 use smalti_messaging::functions::{Call, CallRefusal, PAYLOAD_LEN_MAX, Response};
 
 use super::call::FunctionProtocol;
@@ -108,7 +108,7 @@ impl ErasedFunction {
 
 /// A call that a node has received for one of its functions.
 ///
-/// Large fields and rare paths are boxed, because each call allocates and copies its task.
+/// Large fields and rare waits are boxed, because each call allocates and copies its task.
 pub(super) struct IncomingCall {
     pub(super) caller: PeerId,
     pub(super) call: Box<Call>,
@@ -125,11 +125,16 @@ pub(super) enum Admitted {
     Yes(CallSlot),
     /// The time of arrival, and the permit of the call's own stream, which charges the call to its
     /// peer's budget until the handler's own limits apply.
-    NotYet(Instant, Option<Permit>),
+    NotYet(Instant, Option<Box<Permit>>),
+}
+
+/// A call that has its decoded request and its slot.
+struct PreparedCall {
+    start: Start,
+    slot: CallSlot,
 }
 
 /// The identity with which a call is authorized.
-#[derive(Clone, Copy)]
 struct CallCredentials {
     caller: PeerId,
     /// The version of the caller's tickets when it sent the call.
@@ -181,12 +186,13 @@ impl FunctionServer {
         arrived: Instant,
         caller: PeerId,
         call: &Call,
+        progress: RequestProgress,
     ) -> Result<CallSlot, CallRefusal> {
         // Bytes of another encoding could be misinterpreted without an error.
         if call.schema != self.function.schema {
             return Err(CallRefusal::IncompatibleSchema);
         }
-        self.slots.admit(arrived, caller, call)
+        self.slots.admit(arrived, caller, call, progress)
     }
 
     pub(super) fn count_refusal(&self) {
@@ -196,11 +202,24 @@ impl FunctionServer {
 
     /// Serves one call to completion.
     pub(super) async fn serve(self: Arc<Self>, incoming: IncomingCall, mut responder: Responder) {
-        let credentials = CallCredentials {
-            caller: incoming.caller,
-            tickets: incoming.call.tickets,
+        let IncomingCall {
+            caller,
+            call,
+            request,
+            admitted,
+        } = incoming;
+        let prepared = match (request, admitted) {
+            (RequestPayload::Received(request), Admitted::Yes(slot))
+                if slot.grant.has_slot && self.is_authorized(&caller) =>
+            {
+                let start = (self.function.decode)(request).map_err(Some);
+                start.map(|start| PreparedCall { start, slot })
+            }
+            (request, admitted) => {
+                Box::pin(self.prepare(caller, &call, request, admitted, &mut responder)).await
+            }
         };
-        let (start, context, slot) = match self.prepare(incoming, &mut responder).await {
+        let PreparedCall { start, slot } = match prepared {
             Ok(prepared) => prepared,
             Err(Some(refusal)) => {
                 self.count_refusal();
@@ -210,13 +229,32 @@ impl FunctionServer {
             Err(None) => return,
         };
         let started = self.tasks.runtime().now();
-        let responses = stream::once(async move { start(context) }).flatten();
+        let deadline = slot.grant.deadline;
+        // The task can run long after it was spawned, and nobody would await the function's reply.
+        if started >= deadline || responder.cancelled().now_or_never().is_some() {
+            return;
+        }
+        let credentials = CallCredentials {
+            caller,
+            tickets: call.tickets,
+        };
+        let context = CallContext {
+            caller,
+            deadline,
+            attempt: call.attempt,
+            metadata: call.metadata,
+        };
+        let inflight = Some(self.counters.start(self.id));
+        let responses = catch_unwind(AssertUnwindSafe(|| start(context)));
+        let responses = responses.unwrap_or_else(|panic| {
+            futures_util::stream::once(async move { resume_unwind(panic) }).boxed()
+        });
         let mut running = RunningCall {
-            responses: pin!(AssertUnwindSafe(responses).catch_unwind()),
-            inflight: Some(self.counters.start(self.id)),
+            responses: AssertUnwindSafe(responses).catch_unwind(),
+            inflight,
         };
         let delivery = crate::select! {
-            delivery = self.deliver(&mut running, &mut responder, &slot, credentials) => delivery,
+            delivery = self.deliver(&mut running, &mut responder, &slot, &credentials) => delivery,
             _ = slot.leaves(&[CallState::Running]) => Ok(false),
         };
         match delivery {
@@ -243,54 +281,50 @@ impl FunctionServer {
         }
     }
 
-    /// Reads the request and waits for a slot. The error is `None` if the call was cancelled or has
-    /// timed out.
+    /// Waits for the caller's tickets, the request and a slot. The error is `None` if the call was
+    /// cancelled or has timed out.
     async fn prepare(
         &self,
-        IncomingCall {
-            caller,
-            call,
-            request,
-            admitted,
-        }: IncomingCall,
+        caller: PeerId,
+        call: &Call,
+        request: RequestPayload,
+        admitted: Admitted,
         responder: &mut Responder,
-    ) -> Result<(Start, CallContext, CallSlot), Option<CallRefusal>> {
+    ) -> Result<PreparedCall, Option<CallRefusal>> {
+        let credentials = CallCredentials {
+            caller,
+            tickets: call.tickets,
+        };
         let slot = match admitted {
             Admitted::Yes(slot) => slot,
             Admitted::NotYet(arrived, _permit) => {
-                let credentials = CallCredentials {
-                    caller,
-                    tickets: call.tickets,
-                };
                 crate::select! {
                     () = responder.cancelled() => return Err(None),
-                    authorized = self.authorize(credentials) => authorized?,
+                    authorized = self.authorize(&credentials) => authorized?,
                 }
                 responder.report_validated();
-                self.admit(arrived, caller, &call)?
+                self.admit(arrived, caller, call, RequestProgress::Unread)?
             }
         };
         // Read the whole request before queueing, because unread data on a connection blocks the
         // requests of other calls.
         let request = match request {
             RequestPayload::Received(request) => request,
-            RequestPayload::Unread(mut receiver) => crate::select! {
-                read = Box::pin(receiver.recv_payload((call.len as usize).min(PAYLOAD_LEN_MAX))) => read.ok().flatten(),
-                state = slot.leaves(&[CallState::Arriving]) => return Err(refusal_of(state)),
+            RequestPayload::Unread(mut receiver) => {
+                let len = (call.len as usize).min(PAYLOAD_LEN_MAX);
+                let read = crate::select! {
+                    read = receiver.recv_payload(len) => read,
+                    state = slot.leaves(&[CallState::Arriving]) => return Err(refusal_of(state)),
+                };
+                read.ok().flatten().ok_or(None)?
             }
-            .ok_or(None)?,
         };
         let start = (self.function.decode)(request)?;
         slot.enqueue(|| responder.rtt());
         let wait = async {
             match slot.leaves(&[CallState::Queued]).await {
                 // The caller's ticket may have expired while the call was queued.
-                CallState::Running => Ok(self
-                    .authorize(CallCredentials {
-                        caller,
-                        tickets: call.tickets,
-                    })
-                    .await?),
+                CallState::Running => Ok(self.authorize(&credentials).await?),
                 state => Err(refusal_of(state)),
             }
         };
@@ -298,34 +332,18 @@ impl FunctionServer {
             () = responder.cancelled() => return Err(None),
             result = wait => result?,
         }
-        let deadline = slot.deadline;
-        let attempt = call.attempt;
-        let metadata = call.metadata;
-        Ok((
-            start,
-            CallContext {
-                caller,
-                deadline,
-                attempt,
-                metadata,
-            },
-            slot,
-        ))
+        Ok(PreparedCall { start, slot })
     }
 
-    async fn authorize(
-        &self,
-        CallCredentials { caller, tickets }: CallCredentials,
-    ) -> Result<(), CallRefusal> {
+    async fn authorize(&self, credentials: &CallCredentials) -> Result<(), CallRefusal> {
         let Some(gate) = &self.gate else {
             return Ok(());
         };
-        let decision = gate.authorize(&caller, tickets);
-        match Box::pin(
-            self.tasks
-                .timeout(VALIDATION_TIMEOUT, "admission", decision),
-        )
-        .await
+        let decision = gate.authorize(&credentials.caller, credentials.tickets);
+        match self
+            .tasks
+            .timeout(VALIDATION_TIMEOUT, "admission", decision)
+            .await
         {
             Some(true) => Ok(()),
             Some(false) => Err(CallRefusal::Rejected),
@@ -339,7 +357,7 @@ impl FunctionServer {
     /// caller receive replies long after its ticket has expired.
     async fn while_authorized<T>(
         &self,
-        credentials: CallCredentials,
+        credentials: &CallCredentials,
         mut future: Pin<&mut impl Future<Output = T>>,
     ) -> Option<T> {
         loop {
@@ -351,7 +369,7 @@ impl FunctionServer {
             // The caller may have added a ticket before the call, and this node may not have
             // validated it yet. Pause the call until the caller's current tickets have been
             // validated.
-            self.authorize(credentials).await.ok()?;
+            Box::pin(self.authorize(credentials)).await.ok()?;
         }
     }
 
@@ -362,7 +380,7 @@ impl FunctionServer {
         running: &mut RunningCall<'_>,
         responder: &mut Responder,
         slot: &CallSlot,
-        credentials: CallCredentials,
+        credentials: &CallCredentials,
     ) -> Result<bool, Panic> {
         let delivery = async {
             while running.inflight.is_some() {
@@ -395,7 +413,7 @@ fn refusal_of(state: CallState) -> Option<CallRefusal> {
 
 /// A function that has started.
 struct RunningCall<'a> {
-    responses: Pin<&'a mut (dyn Stream<Item = Result<Outgoing, Panic>> + Send + 'a)>,
+    responses: CatchUnwind<AssertUnwindSafe<BoxStream<'static, Outgoing>>>,
     /// Counts the call until the function has produced its last response.
     inflight: Option<Inflight<'a>>,
 }

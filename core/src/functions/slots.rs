@@ -7,7 +7,9 @@ use std::task::{Poll, Waker};
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_messaging::functions::admission::{Admission, AdmissionId, CallState, HandlerLimits};
+use smalti_messaging::functions::admission::{
+    Admission, AdmissionGrant, CallState, HandlerLimits, RequestProgress,
+};
 use smalti_messaging::functions::{Call, CallRefusal, IdMap};
 use tokio::sync::Notify;
 
@@ -92,12 +94,12 @@ impl Slots {
         arrived: Instant,
         caller: PeerId,
         call: &Call,
+        progress: RequestProgress,
     ) -> Result<CallSlot, CallRefusal> {
-        let (id, deadline) = self.update(|state| state.admission.admit(arrived, caller, call))?;
+        let grant = self.update(|state| state.admission.admit(arrived, caller, call, progress))?;
         Ok(CallSlot {
             slots: self.clone(),
-            id,
-            deadline,
+            grant,
         })
     }
 
@@ -116,33 +118,32 @@ impl Drop for Slots {
 /// The capacity that a call uses until this value is dropped.
 pub(super) struct CallSlot {
     slots: Arc<Slots>,
-    id: AdmissionId,
-    pub(super) deadline: Instant,
+    pub(super) grant: AdmissionGrant,
 }
 
 impl CallSlot {
     /// See [`Admission::enqueue`].
     pub(super) fn enqueue(&self, rtt: impl FnOnce() -> Duration) {
         self.slots
-            .update(|state| state.admission.enqueue(self.id, rtt));
+            .update(|state| state.admission.enqueue(self.grant.id, rtt));
     }
 
     /// See [`Admission::begin_reply`].
     pub(super) fn begin_reply(&self, len: usize) {
         let now = self.slots.runtime.now();
         self.slots
-            .update(|state| state.admission.begin_reply(now, self.id, len));
+            .update(|state| state.admission.begin_reply(now, self.grant.id, len));
     }
 
     /// Waits until the call is in none of the `states`, and returns its new state.
     pub(super) fn leaves(&self, states: &'static [CallState]) -> impl Future<Output = CallState> {
         poll_fn(move |cx| {
             let state = &mut *self.slots.state.lock().ignore_poison();
-            let current = state.admission.state(self.id);
+            let current = state.admission.state(self.grant.id);
             if !states.contains(current) {
                 return Poll::Ready(current.clone());
             }
-            state.wakers.insert(self.id, cx.waker().clone());
+            state.wakers.insert(self.grant.id, cx.waker().clone());
             Poll::Pending
         })
     }
@@ -152,8 +153,8 @@ impl Drop for CallSlot {
     fn drop(&mut self) {
         let now = self.slots.runtime.now();
         self.slots.update(|state| {
-            state.wakers.remove(self.id);
-            state.admission.remove(now, self.id);
+            state.wakers.remove(self.grant.id);
+            state.admission.remove(now, self.grant.id);
         });
     }
 }

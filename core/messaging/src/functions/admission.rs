@@ -7,6 +7,8 @@
 //!            Expired
 //! ```
 //!
+//! A call whose request arrives with its header begins in `Running` if a slot is free.
+//!
 //! No call is ended in favour of another one. A running call holds a slot until its last reply fits
 //! into the handler's budget for replies.
 
@@ -74,6 +76,26 @@ pub enum CallState {
     Refused(CallRefusal),
     /// The call must end.
     Expired,
+}
+
+/// Whether the request of a call has arrived with its header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestProgress {
+    /// The request has yet to be read.
+    Unread,
+    /// The request is complete.
+    Received,
+}
+
+/// The result of [`Admission::admit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AdmissionGrant {
+    /// The id of the call.
+    pub id: AdmissionId,
+    /// The time at which the call times out.
+    pub deadline: Instant,
+    /// Whether the call has a slot. Otherwise the driver must [enqueue](Admission::enqueue) it.
+    pub has_slot: bool,
 }
 
 #[derive(Debug)]
@@ -171,8 +193,8 @@ impl Admission {
         self.by_caller.get(caller).copied().unwrap_or_default()
     }
 
-    /// Admits a call whose header was received at `arrived`, and returns its id and its deadline.
-    /// The call uses capacity until it is [removed](Self::remove).
+    /// Admits a call whose header was received at `arrived`. The call uses capacity until it is
+    /// [removed](Self::remove).
     ///
     /// # Errors
     /// Refuses the call if the handler is closed or has no capacity.
@@ -181,7 +203,8 @@ impl Admission {
         arrived: Instant,
         caller: PeerId,
         call: &Call,
-    ) -> Result<(AdmissionId, Instant), CallRefusal> {
+        progress: RequestProgress,
+    ) -> Result<AdmissionGrant, CallRefusal> {
         let request_len = (call.len as usize).min(PAYLOAD_LEN_MAX);
         let len = OVERHEAD + request_len + metadata_len(&call.metadata);
         if self.is_closed {
@@ -192,9 +215,14 @@ impl Admission {
         }
         let id = self.next_id;
         let deadline = arrived + call.left.min(CALL_TIME_MAX);
+        // The call overtakes no other one, because the queue is empty whenever a slot is free.
+        let has_slot = progress == RequestProgress::Received && !self.is_full();
         let admitted = AdmittedCall {
             caller,
-            state: CallState::Arriving,
+            state: match has_slot {
+                true => CallState::Running,
+                false => CallState::Arriving,
+            },
             usage: Usage::default(),
             may_wait: call.may_wait,
             deadline,
@@ -206,11 +234,16 @@ impl Admission {
         self.next_id += 1;
         let usage = Usage {
             calls: 1,
+            slots: usize::from(has_slot),
             requests_len: len,
             ..Usage::default()
         };
         self.charge(id, usage);
-        Ok((id, deadline))
+        Ok(AdmissionGrant {
+            id,
+            deadline,
+            has_slot,
+        })
     }
 
     /// Starts or queues a call whose request has arrived. `rtt` returns the round-trip time to its
@@ -391,6 +424,7 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::CallState::{Abandoned, Arriving, Expired, Queued, Refused, Running};
+    use super::RequestProgress::{Received, Unread};
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -427,8 +461,12 @@ mod tests {
     }
 
     fn submit_from(handler: &mut Admission, caller: PeerId) -> AdmissionId {
-        let (id, _) = handler.admit(START, caller, &call(0, true)).unwrap();
-        handler.enqueue(id, || SECOND);
+        let grant = handler.admit(START, caller, &call(0, true), Received);
+        let AdmissionGrant { id, has_slot, .. } = grant.unwrap();
+        assert_eq!(has_slot, *handler.state(id) == Running);
+        if !has_slot {
+            handler.enqueue(id, || SECOND);
+        }
         id
     }
 
@@ -437,13 +475,13 @@ mod tests {
         let mut handler = handler(false);
         let first = submit(&mut handler);
         assert_eq!(
-            handler.admit(START, A, &call(0, false)),
+            handler.admit(START, A, &call(0, false), Unread),
             Err(CallRefusal::Busy)
         );
         let second = submit(&mut handler);
         let third = submit(&mut handler);
         assert_eq!(
-            handler.admit(START, A, &call(0, true)),
+            handler.admit(START, A, &call(0, true), Unread),
             Err(CallRefusal::Busy)
         );
         handler.remove(START, first);
@@ -476,10 +514,13 @@ mod tests {
         let replying = submit(&mut handler);
         handler.begin_reply(START, replying, PAYLOAD_LEN_MAX);
         let large = call(u32::MAX, true);
-        let ids = [(); 3].map(|()| handler.admit(START, A, &large).unwrap().0);
+        let ids = [(); 3].map(|()| handler.admit(START, A, &large, Unread).unwrap().id);
         let later = START + 29 * SECOND;
         handler.expire(later);
-        assert_eq!(handler.admit(later, B, &large), Err(CallRefusal::Busy));
+        assert_eq!(
+            handler.admit(later, B, &large, Unread),
+            Err(CallRefusal::Busy)
+        );
         assert_eq!(ids.map(|id| handler.state(id)), [&Arriving; 3]);
         assert_eq!(handler.state(replying), &Running);
         handler.expire(later + SECOND);
@@ -521,7 +562,9 @@ mod tests {
             ..HandlerLimits::default()
         });
         let is_admitted = |handler: &mut Admission, caller, len| {
-            handler.admit(START, caller, &call(len, true)).is_ok()
+            handler
+                .admit(START, caller, &call(len, true), Unread)
+                .is_ok()
         };
         let [first, second] = [(); 2].map(|()| submit(&mut handler));
         assert!(!is_admitted(&mut handler, A, 0), "the limit is exceeded");
@@ -553,7 +596,7 @@ mod tests {
         handler.expire(START + 30 * SECOND);
         assert_eq!(handler.state(id), &Abandoned);
         assert_eq!(
-            handler.admit(START, A, &call(0, false)),
+            handler.admit(START, A, &call(0, false), Unread),
             Err(CallRefusal::Busy)
         );
         handler.expire(START + 30 * SECOND + CALL_TIME_MAX);
