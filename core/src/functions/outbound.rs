@@ -3,9 +3,13 @@
 //!
 //! One lock holds a stream's [`CallerStream`] and the wakers of its calls. The task that has an
 //! input runs the state machine, and executes its outputs under that lock.
+//!
+//! Most calls end within one period of the failure detector, and need no timer of their own. The
+//! stream marks its highest id twice in each period, and wakes the calls up to the previous mark.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -81,6 +85,8 @@ struct SharedStream {
     resources: Mutex<StreamResources>,
     /// Wakes the driver if there is a batch to write, or if the stream has ended.
     has_work: Notify,
+    /// Wakes the driver if a call has started while all earlier ones were late.
+    has_recent: Notify,
 }
 
 struct StreamResources {
@@ -88,6 +94,8 @@ struct StreamResources {
     /// The connection, while the stream is open.
     connection: Option<ConnectionGuard>,
     wakers: IdMap<Waker>,
+    /// The ids of the calls that are not late yet.
+    recent: Range<CallId>,
     /// The gates of the calls that require a ticket.
     gates: BTreeMap<CallId, Gate>,
     fetches: BTreeMap<CallId, Fetch>,
@@ -109,12 +117,14 @@ impl SharedStream {
                 machine: CallerStream::new(tasks.runtime().now()),
                 connection: None,
                 wakers: IdMap::default(),
+                recent: 0..0,
                 gates: BTreeMap::new(),
                 fetches: BTreeMap::new(),
             }),
             tasks,
             peer,
             has_work: Notify::new(),
+            has_recent: Notify::new(),
         })
     }
 
@@ -129,6 +139,10 @@ impl SharedStream {
     ) -> Result<SharedCall, QueuedCall> {
         self.update(|it| {
             let StartedCall { id, is_delayed } = it.machine.start(call)?;
+            if it.recent.is_empty() {
+                self.has_recent.notify_one();
+            }
+            it.recent.end = id + 1;
             it.gates.extend(gate.map(|gate| (id, gate.clone())));
             Ok(SharedCall {
                 stream: self.clone(),
@@ -212,25 +226,34 @@ impl SharedCall {
     fn poll<T>(
         &self,
         cx: &Context<'_>,
-        check: impl FnOnce(&mut CallerStream) -> Option<T>,
+        check: impl FnOnce(&mut StreamResources) -> Option<T>,
     ) -> Poll<T> {
         let resources = &mut *self.stream.lock();
-        let Some(result) = check(&mut resources.machine) else {
+        let Some(result) = check(resources) else {
             resources.wakers.insert(self.id, cx.waker().clone());
             return Poll::Pending;
         };
         Poll::Ready(result)
     }
 
+    /// Waits until the call has an outcome or is late, which it is after at most one period of the
+    /// failure detector. Cancel safe.
+    pub(super) fn ended_or_late(&self) -> impl Future<Output = ()> {
+        let check = |it: &mut StreamResources| {
+            (it.machine.has_outcome(self.id) || !it.recent.contains(&self.id)).then_some(())
+        };
+        poll_fn(move |cx| self.poll(cx, check))
+    }
+
     /// Waits until a delayed call has left the queue. Cancel safe.
     pub(super) async fn written(&self) {
-        poll_fn(|cx| self.poll(cx, |machine| (!machine.is_queued(self.id)).then_some(()))).await;
+        poll_fn(|cx| self.poll(cx, |it| (!it.machine.is_queued(self.id)).then_some(()))).await;
     }
 
     /// Waits for the outcome, which is returned only once. Cancel safe.
     pub(super) fn outcome(&self) -> impl Future<Output = SharedOutcome> {
         Budgeted::new(poll_fn(|cx| {
-            self.poll(cx, |machine| machine.take_outcome(self.id))
+            self.poll(cx, |it| it.machine.take_outcome(self.id))
         }))
     }
 
@@ -277,6 +300,28 @@ impl StreamDriver {
                 tracing::debug!(%peer, %error, "lost a shared stream of calls");
             },
             () = self.run_timer() => {},
+            () = self.wake_late_calls() => {},
+        }
+    }
+
+    /// Wakes each call once, when it becomes late. Never returns.
+    async fn wake_late_calls(&self) {
+        let runtime = self.stream.tasks.runtime();
+        let interval = self.outbound.connections.liveness().period() / 2;
+        loop {
+            let marked = self.stream.lock().recent.clone();
+            if marked.is_empty() {
+                self.stream.has_recent.notified().await;
+                continue;
+            }
+            runtime
+                .sleep_until(runtime.now() + interval, "late calls")
+                .await;
+            let resources = &mut *self.stream.lock();
+            resources.recent.start = marked.end;
+            for (_, waker) in resources.wakers.range_mut(marked) {
+                waker.wake_by_ref();
+            }
         }
     }
 

@@ -190,6 +190,12 @@ impl CallerStream {
         matches!(self.calls.get(id), Some(OutboundCall::Queued { .. }))
     }
 
+    /// Returns whether [`take_outcome`](Self::take_outcome) would return an outcome.
+    #[must_use]
+    pub fn has_outcome(&self, id: CallId) -> bool {
+        matches!(self.calls.get(id), Some(OutboundCall::Ended(_)))
+    }
+
     /// Removes a call if it is still queued, and returns whether it did so.
     pub fn take_back(&mut self, id: CallId) -> bool {
         let is_queued = self.is_queued(id);

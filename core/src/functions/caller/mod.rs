@@ -9,6 +9,7 @@ mod when;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::Arc;
 
 pub use builder::CallerBuilder;
@@ -312,8 +313,8 @@ async fn route(
     let permit = core.permit(options.deadline).await.ok_or(Failure::Busy)?;
     let mut router = Router::new(options, &mut core.pool());
     let stalled = tokio::sync::Notify::new();
-    // Only a hedged call has further attempts, so the others need no allocation for a set.
-    let mut first = None;
+    // Only a hedged call has concurrent attempts, so the others need no allocation.
+    let mut first = pin!(None);
     let mut hedges = FutureSet::default();
     loop {
         if core.functions.0.shutdown.is_cancelled() {
@@ -324,10 +325,10 @@ async fn route(
         let pause = match action {
             RouterAction::Send(attempt) => {
                 let running = RunningAttempt::new(core, attempt, begun, now);
-                let sending = Box::pin(running.send(contents, &stalled));
-                match first {
-                    None => first = Some(sending),
-                    Some(_) => hedges.push(sending),
+                if first.is_none() {
+                    first.set(Some(running.send(contents, &stalled)));
+                } else {
+                    hedges.push(Box::pin(running.send(contents, &stalled)));
                 }
                 None
             }
@@ -344,8 +345,8 @@ async fn route(
             RouterAction::Fail(failure) => return Err(failure),
         };
         let (attempt, result) = crate::select! {
-            ended = optional(first.as_mut()) => {
-                first = None;
+            ended = optional(first.as_mut().as_pin_mut()) => {
+                first.set(None);
                 ended
             },
             ended = hedges.next() => ended,

@@ -194,13 +194,18 @@ impl RunningAttempt {
             let call = shared
                 .outbound
                 .start(attempt.peer, self.core.gate.as_ref(), call);
-            return match sent.insert(SentCall::Shared(call)) {
-                SentCall::Shared(call) if call.is_delayed => {
-                    let written = pin!(call.written());
-                    self.supervise(attempt.connect_by, None, written).await
-                }
-                _ => Ok(()),
+            let SentCall::Shared(call) = sent.insert(SentCall::Shared(call)) else {
+                unreachable!("the call is shared");
             };
+            // If the call ends during this wait, the later ones start no timer.
+            if self.watch_from() <= attempt.connect_by {
+                call.ended_or_late().await;
+            }
+            if !call.is_delayed {
+                return Ok(());
+            }
+            let written = pin!(call.written());
+            return self.supervise(attempt.connect_by, None, written).await;
         }
         let own_stream = async {
             let opening = shared.connections.open::<FunctionProtocol>(attempt.peer);
@@ -235,6 +240,12 @@ impl RunningAttempt {
         }
     }
 
+    /// Returns the end of the failure detector's first sampling period. Most calls end sooner, and
+    /// never involve the detector.
+    fn watch_from(&self) -> Instant {
+        self.started_at + self.core.functions.0.connections.liveness().period()
+    }
+
     /// Runs `future` until `deadline`. Stops earlier if the request has not been sent, and the
     /// attempt should move to another handler. `stalled` is `Some` once the request has been sent.
     async fn supervise<F: Future>(
@@ -244,10 +255,7 @@ impl RunningAttempt {
         mut future: Pin<&mut F>,
     ) -> Result<F::Output, AttemptError> {
         let tasks = &self.core.functions.0.tasks;
-        // Run for one sampling period of the failure detector before watching the handler. Most
-        // calls end sooner, and never involve the detector.
-        let period = self.core.functions.0.connections.liveness().period();
-        let watch_from = deadline.min(self.started_at + period);
+        let watch_from = deadline.min(self.watch_from());
         if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
