@@ -35,7 +35,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 const LEGEND: &str = "\
 The tables show the median of the rounds. Counts of incidents, such as failed requests, lost
 messages and elections, are totals. CPU time is the sum of all servers and clients, divided by the
-number of successful operations.";
+number of successful operations. The NATS client is handwritten, and has no TLS. Its calls have no
+timeouts, and run in no task of their own.";
 
 fn main() -> ExitCode {
     // Cargo adds `--bench`.

@@ -1,8 +1,9 @@
-//! Logs, leases, clients, backups, tickets, TTLs and histories over real QUIC, with the default
-//! settings. The simulator tests their details and their behaviour under faults.
+//! Logs, leases, clients, backups, calls, tickets, TTLs and histories over real QUIC, with the
+//! default settings. The simulator tests their details and their behaviour under faults.
 
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use smalti::admin::Backup;
 use smalti::collections::Map;
 use smalti::leases::Leases;
@@ -11,7 +12,7 @@ use smalti::prelude::*;
 use smalti::streams::{Retention, Start};
 use smalti::tickets::{Algorithm, Jwt, JwtTicketBuilder, SigningKey};
 
-use crate::nodes::{Trade, node, pair, soon, trade};
+use crate::nodes::{TIMEOUT, Trade, node, pair, soon, trade};
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
 
@@ -72,6 +73,36 @@ async fn a_client_reads_its_writes_and_a_restored_backup() -> TestResult {
         let backup = Backup::open(&file[..]).await?;
         server.admin().restore(map.group_id(), backup).await?;
         assert_eq!(remote.get("tea").await?, Some(450));
+        Ok(())
+    })
+    .await
+}
+
+/// The calls share one stream and arrive together, so any task that served several of them would
+/// hold back the later ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn a_function_that_blocks_its_thread_does_not_delay_other_replies() -> TestResult {
+    const BLOCKING: u64 = 10;
+    let (server, client) = pair("blocking").await;
+    // If the test fails, dropping `release` frees the thread, so that the runtime can shut down.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let released = std::sync::Mutex::new(released);
+    let _handler = Double::handler(&server).serve(move |number, _| {
+        if number == BLOCKING {
+            let _ = released.lock().unwrap().recv();
+        }
+        async move { Ok(2 * number) }
+    })?;
+    let caller = Double::caller(&client).build().with_timeout(TIMEOUT);
+    soon("the other calls have returned", async {
+        assert_eq!(caller.call(0).await?, 0);
+        let calls = (1..=2 * BLOCKING).map(|number| caller.call(number));
+        let mut calls: FuturesUnordered<_> = calls.collect();
+        while calls.len() > 1 {
+            assert_ne!(calls.next().await.unwrap()?, 2 * BLOCKING);
+        }
+        drop(release);
+        assert_eq!(calls.next().await.unwrap()?, 2 * BLOCKING);
         Ok(())
     })
     .await
