@@ -170,11 +170,15 @@ impl DynamicGroups {
         self.reports.borrow_mut().remove(&host);
     }
 
-    /// Forgets a server whose fault never ends. The other replicas of each group suffice.
+    /// Forgets a server whose fault never ends. The other replicas of each group suffice, but the
+    /// creation of a group may require this server as a bootstrap peer.
     pub(super) fn abandon(&self, host: NodeIndex) {
         self.forget_report(host);
         for group in &*self.groups.borrow() {
             group.replicas.borrow_mut().retain(|it| *it != host);
+            if group.is(Stage::New) {
+                group.abandon();
+            }
         }
     }
 
