@@ -18,6 +18,7 @@ use futures_util::FutureExt;
 use smalti_base::Machine;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
 use smalti_messaging::functions::call::Failure;
 use smalti_messaging::functions::caller_stream::{
     CallerInput, CallerOutput, CallerStream, QueuedCall, SharedOutcome, StartedCall,
@@ -85,8 +86,6 @@ struct SharedStream {
     resources: Mutex<StreamResources>,
     /// Wakes the driver if there is a batch to write, or if the stream has ended.
     has_work: Notify,
-    /// Wakes the driver if a call has started while all earlier ones were late.
-    has_recent: Notify,
 }
 
 struct StreamResources {
@@ -124,7 +123,6 @@ impl SharedStream {
             tasks,
             peer,
             has_work: Notify::new(),
-            has_recent: Notify::new(),
         })
     }
 
@@ -139,9 +137,6 @@ impl SharedStream {
     ) -> Result<SharedCall, QueuedCall> {
         self.update(|it| {
             let StartedCall { id, is_delayed } = it.machine.start(call)?;
-            if it.recent.is_empty() {
-                self.has_recent.notify_one();
-            }
             it.recent.end = id + 1;
             it.gates.extend(gate.map(|gate| (id, gate.clone())));
             Ok(SharedCall {
@@ -191,6 +186,24 @@ impl SharedStream {
         result
     }
 
+    /// Wakes each call once, at most `period` after its start. Never returns.
+    ///
+    /// Liveness: this needs a task that only its timer wakes. A task that a caller has woken may
+    /// have to wait for that caller's thread, and the calls would then miss their timeouts.
+    async fn wake_late_calls(self: Arc<Self>, period: Duration) {
+        let runtime = self.tasks.runtime();
+        loop {
+            let marked = self.lock().recent.clone();
+            let tick = runtime.now() + period / 2;
+            runtime.sleep_until(tick, "late calls").await;
+            let resources = &mut *self.lock();
+            resources.recent.start = marked.end;
+            for (_, waker) in resources.wakers.range_mut(marked) {
+                waker.wake_by_ref();
+            }
+        }
+    }
+
     fn fetch(self: &Arc<Self>, connection: ConnectionGuard, id: CallId, token: u64) -> Fetch {
         let stream = self.clone();
         let (_task, ended) = oneshot::channel();
@@ -236,8 +249,8 @@ impl SharedCall {
         Poll::Ready(result)
     }
 
-    /// Waits until the call has an outcome or is late, which it is after at most one period of the
-    /// failure detector. Cancel safe.
+    /// Waits until a call that is not delayed has an outcome or is late, which it is after at most
+    /// one period of the failure detector. Cancel safe.
     pub(super) fn ended_or_late(&self) -> impl Future<Output = ()> {
         let check = |it: &mut StreamResources| {
             (it.machine.has_outcome(self.id) || !it.recent.contains(&self.id)).then_some(())
@@ -300,28 +313,6 @@ impl StreamDriver {
                 tracing::debug!(%peer, %error, "lost a shared stream of calls");
             },
             () = self.run_timer() => {},
-            () = self.wake_late_calls() => {},
-        }
-    }
-
-    /// Wakes each call once, when it becomes late. Never returns.
-    async fn wake_late_calls(&self) {
-        let runtime = self.stream.tasks.runtime();
-        let interval = self.outbound.connections.liveness().period() / 2;
-        loop {
-            let marked = self.stream.lock().recent.clone();
-            if marked.is_empty() {
-                self.stream.has_recent.notified().await;
-                continue;
-            }
-            runtime
-                .sleep_until(runtime.now() + interval, "late calls")
-                .await;
-            let resources = &mut *self.stream.lock();
-            resources.recent.start = marked.end;
-            for (_, waker) in resources.wakers.range_mut(marked) {
-                waker.wake_by_ref();
-            }
         }
     }
 
@@ -350,6 +341,16 @@ impl StreamDriver {
         let mut retired = pin!(connection.retired().fuse());
         let (mut sender, mut receiver) = link.split();
         sender.queue(&Message::Share)?;
+        let (_timer, ended) = oneshot::channel::<()>();
+        let timer = stream
+            .clone()
+            .wake_late_calls(connections.liveness().period());
+        stream.tasks.spawn("wake late calls", async move {
+            crate::select! {
+                _ = ended => {},
+                () = timer => {},
+            }
+        });
         stream.handle(CallerInput::Opened);
         let mut batch = Vec::new();
         let mut has_batch = false;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use smalti::admin::Backup;
 use smalti::collections::Map;
@@ -103,6 +104,33 @@ async fn a_function_that_blocks_its_thread_does_not_delay_other_replies() -> Tes
         }
         drop(release);
         assert_eq!(calls.next().await.unwrap()?, 2 * BLOCKING);
+        Ok(())
+    })
+    .await
+}
+
+/// A call wakes the task of its stream, which tokio then reserves for the caller's thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 3)]
+async fn a_caller_that_blocks_its_thread_does_not_delay_other_timeouts() -> TestResult {
+    let (server, client) = pair("blocked caller").await;
+    let _handler = Double::handler(&server).serve(async |number, _| match number {
+        0 => Ok(0),
+        _ => std::future::pending().await,
+    })?;
+    let caller = Double::caller(&client).build().with_timeout(TIMEOUT);
+    let impatient = caller.with_timeout(Duration::from_millis(200));
+    soon("the call has timed out", async {
+        caller.call(0).await?;
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let (started, has_started) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move {
+            let mut call = std::pin::pin!(caller.call(1));
+            assert!(call.as_mut().now_or_never().is_none());
+            started.send(()).unwrap();
+            let _ = released.recv();
+        });
+        has_started.await?;
+        assert!(impatient.call(2).await.is_err());
         Ok(())
     })
     .await

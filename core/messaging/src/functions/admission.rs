@@ -210,7 +210,10 @@ impl Admission {
         if self.is_closed {
             return Err(CallRefusal::UnknownFunction);
         }
-        if (self.is_full() && !call.may_wait) || !self.has_room(&caller, len) {
+        // A received call is refused only by `enqueue`, because the calls that arrived with it have
+        // taken their slots but have not had the chance to run.
+        let is_unwanted = progress == RequestProgress::Unread && self.is_full() && !call.may_wait;
+        if is_unwanted || !self.has_room(&caller, len) {
             return Err(CallRefusal::Busy);
         }
         let id = self.next_id;
@@ -468,6 +471,18 @@ mod tests {
             handler.enqueue(id, || SECOND);
         }
         id
+    }
+
+    #[test]
+    fn a_burst_is_refused_only_if_the_earlier_calls_still_run() {
+        let mut handler = handler(false);
+        let mut admit = || handler.admit(START, A, &call(0, false), Received).unwrap();
+        let [first, second, third] = [(); 3].map(|()| admit().id);
+        handler.remove(START, first);
+        handler.enqueue(second, || SECOND);
+        handler.enqueue(third, || SECOND);
+        assert_eq!(handler.state(second), &Running);
+        assert_eq!(handler.state(third), &Refused(CallRefusal::Busy));
     }
 
     #[test]

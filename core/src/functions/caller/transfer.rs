@@ -197,15 +197,15 @@ impl RunningAttempt {
             let SentCall::Shared(call) = sent.insert(SentCall::Shared(call)) else {
                 unreachable!("the call is shared");
             };
+            if call.is_delayed {
+                let written = pin!(call.written());
+                return self.supervise(attempt.connect_by, None, written).await;
+            }
             // If the call ends during this wait, the later ones start no timer.
             if self.watch_from() <= attempt.connect_by {
                 call.ended_or_late().await;
             }
-            if !call.is_delayed {
-                return Ok(());
-            }
-            let written = pin!(call.written());
-            return self.supervise(attempt.connect_by, None, written).await;
+            return Ok(());
         }
         let own_stream = async {
             let opening = shared.connections.open::<FunctionProtocol>(attempt.peer);
