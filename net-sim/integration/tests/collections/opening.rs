@@ -108,11 +108,7 @@ fn waiting_until_online_fails_if_the_members_have_another_storage() {
         let locks = Leases::<u32>::builder(&network, "locks").with_config(durable());
         assert_other_storage(locks.online_writer().await);
 
-        // The corrected configuration works without a restart, once the node has left.
-        assert_already_open(Numbers::writer(&network, "map").await);
-        for group in network.groups().joined() {
-            network.groups().leave(group).await?;
-        }
+        // The corrected configuration works without a restart.
         let map = Numbers::builder(&network, "map").online_writer().await?;
         map.insert(1, 1).await?;
         Ok(())
