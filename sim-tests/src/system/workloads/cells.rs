@@ -155,8 +155,13 @@ impl CellWorkload {
                 if !error.is_retryable() {
                     return Err(error.into());
                 }
+                if is_needed_for_majority(network, &cell) {
+                    break;
+                }
             }
-            reached("a server left a group");
+            if cell.status().stopped.is_some() {
+                reached("a server left a group");
+            }
         }
         self.left.borrow_mut().insert(host.to_owned());
         while self.left.borrow().len() < *servers {
@@ -173,6 +178,17 @@ impl CellWorkload {
             run.pause().await;
         }
     }
+}
+
+/// Returns whether the other voters lack a live majority. A server that was killed during a
+/// scale-down remains a voter until an operator removes it.
+fn is_needed_for_majority(network: &Network, cell: &Writer<Cell<u64>>) -> bool {
+    let voters = cell.status().voters;
+    let others = || voters.iter().filter(|it| **it != network.local().id());
+    let live = others()
+        .filter(|it| network.discovery().is_live(it))
+        .count();
+    live < others().count() && 2 * live <= others().count()
 }
 
 impl Workload for CellWorkload {
