@@ -230,7 +230,7 @@ impl FunctionServer {
         };
         let started = self.tasks.runtime().now();
         let deadline = slot.grant.deadline;
-        // The task can run long after it was spawned, and nobody would await the function's reply.
+        // The call may have expired or been cancelled since this task was spawned.
         if started >= deadline || responder.cancelled().now_or_never().is_some() {
             return;
         }

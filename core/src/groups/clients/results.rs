@@ -83,7 +83,7 @@ struct UsedStream {
     _permit: OwnedSemaphorePermit,
 }
 
-/// What a read knows about its need for a turn.
+/// Records whether a read requires a turn.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnState {
     Unknown,
