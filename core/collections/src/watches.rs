@@ -15,7 +15,8 @@ use rb_interval_map::{Interval, IntervalMap};
 use smalti_base::mutant;
 use smalti_consensus::{Generation, Index, Version};
 
-use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange};
+use crate::remote::size_of_row;
+use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange, Row};
 
 /// The user of a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,6 +148,21 @@ impl Cursor {
             .is_some_and(|it| it.index < next || is_early(it))
     }
 
+    /// Returns whether the changes up to the target count for more than `len_max` bytes.
+    fn exceeds(&mut self, published: Published<'_>, len_max: usize) -> bool {
+        let Ok(Some(first)) = self.seek(published) else {
+            return false;
+        };
+        let entries = (first..).map_while(|number| published.history.get(number)?);
+        let entries = entries.take_while(|entry| !self.has_reached(entry.index));
+        let changes = entries.flat_map(|entry| &entry.changes);
+        let mut len = 0;
+        changes.filter(|it| it.is_in(&self.keys)).any(|change| {
+            len += size_of_row(&Row::of(change, true));
+            len > len_max
+        })
+    }
+
     fn take(&mut self, published: Published<'_>) -> Option<WatchItem> {
         let history = published.history;
         let now = published.version;
@@ -187,8 +203,10 @@ impl Cursor {
 #[derive(Default)]
 struct Watcher {
     cursors: BTreeMap<u64, Cursor>,
-    /// The watches that are not idle.
+    /// The watches that are neither idle nor postponed.
     ready: BTreeSet<u64>,
+    /// The watches whose changes are too long for the watcher to take now.
+    postponed: BTreeSet<u64>,
     /// The idle watches that have reached their targets. They remain idle until they are polled, so
     /// that writes to other keys cannot lag them.
     reached: BTreeSet<u64>,
@@ -307,6 +325,29 @@ impl WatchTable {
         let item = cursor.take(published);
         self.settle(watch, published);
         item
+    }
+
+    /// Postpones a ready watch if its changes count for more than `len_max` bytes, and returns
+    /// whether they do. The changes remain in the history, so the watch retains no memory.
+    pub fn postpone(&mut self, watch: WatchId, published: Published<'_>, len_max: usize) -> bool {
+        let number = watch.number;
+        if let Some(watcher) = self.watchers.get_mut(&watch.watcher)
+            && let Some(cursor) = watcher.cursors.get_mut(&number)
+            && watcher.ready.contains(&number)
+            && cursor.exceeds(published, len_max)
+        {
+            watcher.ready.remove(&number);
+            watcher.postponed.insert(number);
+            return true;
+        }
+        false
+    }
+
+    /// Makes the oldest [postponed](Self::postpone) watch of a watcher ready again.
+    pub fn resume(&mut self, id: WatcherId) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.ready.extend(watcher.postponed.pop_first());
+        }
     }
 
     /// Makes a ready watch idle, unless it has a change or has lagged.
@@ -432,6 +473,7 @@ impl WatchTable {
         for (id, watcher) in self.watchers.iter_mut().filter(has_idle) {
             woken.insert(*id);
             watcher.reached.clear();
+            watcher.ready.append(&mut watcher.postponed);
             for (number, cursor) in &mut watcher.cursors {
                 if watcher.ready.insert(*number) {
                     cursor.next = cursor.next.map(|_| next);
@@ -440,11 +482,12 @@ impl WatchTable {
         }
     }
 
-    /// Makes an idle watch continue at the entry `next`.
+    /// Makes an idle watch continue at the entry `next`, and a postponed one at its position.
     fn make_ready(&mut self, watch: WatchId, next: u64) {
         if let Some(watcher) = self.watchers.get_mut(&watch.watcher)
             && let Some(cursor) = watcher.cursors.get_mut(&watch.number)
             && watcher.ready.insert(watch.number)
+            && !watcher.postponed.remove(&watch.number)
         {
             cursor.next = cursor.next.map(|_| next);
             watcher.reached.remove(&watch.number);
@@ -530,6 +573,35 @@ mod tests {
                 WatchItem::Lagged(_) => None,
                 WatchItem::Reached(_) => Some(Vec::new()),
             }))
+        }
+    }
+
+    #[test]
+    fn a_postponed_watch_retains_its_changes_and_hides_no_other_watch() {
+        type Resumption = fn(&mut WatchTable, WatchId);
+        let resumptions: [Resumption; 3] = [
+            |table, watch| table.resume(watch.watcher),
+            |table, watch| table.set_target(watch, None),
+            |table, _| table.make_all_ready(2, &mut BTreeSet::new()),
+        ];
+        for resume in resumptions {
+            let mut replica = Replica::default();
+            let long = replica.watch(only(7), None);
+            let short = long.watcher.watch(1);
+            replica.table.add(short, only(8), None);
+            replica.write(1, 2, &[&[7]]);
+            replica.write(1, 3, &[&[7, 8]]);
+            let published = Published {
+                history: &replica.history,
+                version: replica.now,
+            };
+            // The limit admits one row.
+            assert!(replica.table.postpone(long, published, 100));
+            assert!(!replica.table.postpone(short, published, 100));
+            assert_eq!(replica.table.first_ready(long.watcher), Some(short));
+            assert_eq!(replica.drain(long), []);
+            resume(&mut replica.table, long);
+            assert_eq!(replica.drain(long), [Some(vec![7]), Some(vec![7])]);
         }
     }
 

@@ -200,8 +200,14 @@ struct GatewayWatches {
 }
 
 impl GatewayWatches {
-    /// Ends `watch` with its `first` item and those that are available after it.
-    fn answer(&mut self, watch: WatchId, first: WatchItem) -> WatchEvent {
+    /// Ends `watch` with its `first` item and those that are available after it. If the size of the
+    /// changes was `measured` at a version, the answer includes no later change.
+    fn answer(
+        &mut self,
+        watch: WatchId,
+        first: WatchItem,
+        measured: Option<Version>,
+    ) -> WatchEvent {
         let mut answer = ReadAnswer::default();
         let mut part = Vec::new();
         let mut next = Some(first);
@@ -234,7 +240,9 @@ impl GatewayWatches {
                 sent = size;
             }
             next = self.shared.snapshot.with_watches(|table, published| {
-                table.next(watch, published.filter(|_| size < CHANGES_BYTES)?.changes)
+                let changes = published?.changes;
+                let is_measured = measured.is_none() || measured == changes.version;
+                (is_measured && size < CHANGES_BYTES).then(|| table.next(watch, changes))?
             });
         }
         if !part.is_empty() {
@@ -270,20 +278,32 @@ impl ClientWatches for GatewayWatches {
         self.is_progress_due = true;
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WatchEvent> {
-        let mut progress = None;
+    fn poll(&mut self, cx: &mut Context<'_>, len_max: Option<usize>) -> Poll<WatchEvent> {
+        // Liveness: a short change must not wait for the streams of long ones.
+        if len_max.is_some() && mutant!(LongChangesBlockWatches) {
+            return Poll::Pending;
+        }
+        let mut event = None;
+        let mut measured = None;
         let next = self.shared.snapshot.with_watches(|table, published| {
             self.is_progress_due |= table.take_report(self.id);
             if let Some(published) = published {
+                match len_max {
+                    Some(_) => measured = published.changes.version,
+                    None => table.resume(self.id),
+                }
                 while let Some(watch) = table.first_ready(self.id) {
+                    if len_max.is_some_and(|it| table.postpone(watch, published.changes, it)) {
+                        event = Some(WatchEvent::Postponed(watch.number));
+                        return Err(None);
+                    }
                     if let Some(item) = table.next(watch, published.changes) {
                         return Ok((watch, item));
                     }
                 }
-                progress = published
-                    .changes
-                    .version
-                    .filter(|_| std::mem::take(&mut self.is_progress_due));
+                let version = published.changes.version;
+                let progress = version.filter(|_| std::mem::take(&mut self.is_progress_due));
+                event = progress.map(WatchEvent::Progress);
             }
             Err(table.wait(self.id, cx.waker()))
         });
@@ -293,8 +313,8 @@ impl ClientWatches for GatewayWatches {
             Ok((watch, WatchItem::Reached(version))) => {
                 Poll::Ready(WatchEvent::Reached(watch.number, version))
             }
-            Ok((watch, first)) => Poll::Ready(self.answer(watch, first)),
-            Err(_) => progress.map_or(Poll::Pending, |it| Poll::Ready(WatchEvent::Progress(it))),
+            Ok((watch, first)) => Poll::Ready(self.answer(watch, first, measured)),
+            Err(_) => event.map_or(Poll::Pending, Poll::Ready),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::error::{Error, shutting_down};
 use smalti_base::id::{PeerId, StreamId};
+use smalti_base::mutant;
 use smalti_base::text::Name;
 use smalti_collections::log::split_key;
 use smalti_consensus::clients::{FollowEnd, GatewayRefusal, KeyFilter};
@@ -244,9 +245,13 @@ impl<E: Datum> OutputConsumerBuilder<E> {
         }
         let slot = EventClient::reserve(&groups)?;
         let streams = groups.streams();
-        let (consumer, feed) = streams.feed(stream, &name, position, self.skips_undecodable);
+        let (consumer, mut feed) = streams.feed(stream, &name, position, self.skips_undecodable);
         if feed.close.is_cancelled() {
             return Err(shutting_down().into());
+        }
+        // Safety: the consumer subscribes only once a member has resolved its start.
+        if mutant!(SubscribedBeforeStart) {
+            feed.set_source(Some(groups.local_id()));
         }
         let worker = OutputWorker {
             client: EventClient::new(groups, name.clone(), credentials, start, self.filter),

@@ -232,6 +232,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::FailedNodeNotAvoided
         | Mutant::FailureCountsAsLoss
         | Mutant::PoisonPrecedesBacklog
+        | Mutant::DeferredNeedsEmptyBatch
+        | Mutant::UnreadKeysHideDeferred
+        | Mutant::DeferredHidesKeys
+        | Mutant::MoveRetainsRequeued
+        | Mutant::SubscribedBeforeStart
         | Mutant::RejectionReleasesKey
         | Mutant::MoveSkipsDrain
         | Mutant::AckSurvivesMove
@@ -261,6 +266,11 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LossyCommandForwarded
         | Mutant::WatchProgressIgnored
         | Mutant::MovedWatchProgresses
+        | Mutant::MovedWatchLosesProgress
+        | Mutant::LongChangesBlockWatches
+        | Mutant::PostponedWatchProgresses
+        | Mutant::ShortReadAwaitsTurn
+        | Mutant::ShortResultExtendsRead
         | Mutant::ForeignStreamJoinsLink
         | Mutant::QueueTimeoutRetried
         // The sans-IO campaigns have no bootstrap peers, readers or members with other options.

@@ -362,17 +362,28 @@ impl ConsumerGroup {
         ready.next_back().is_some_and(Placement::is_deferred)
     }
 
-    /// Returns the number of messages that a node should claim, if `unkeyed` new ones follow.
-    pub(super) fn available(&self, queue: Queue, recipient: Recipient, unkeyed: u64) -> u64 {
+    /// Returns the number of messages that a node should claim. The new messages at the offsets
+    /// `unkeyed` need no admission.
+    pub(super) fn available(&self, queue: Queue, recipient: Recipient, unkeyed: Range<u64>) -> u64 {
+        let room = self.room() * u64::from(queue == Queue::Messages);
+        // Liveness: with a steady producer, some keys are always unread.
+        let hides_deferred =
+            mutant!(UnreadKeysHideDeferred) && room > 0 && self.next < unkeyed.start;
         let len = |(it, offsets): (&Placement, &BTreeSet<u64>)| {
-            if it.is_suspect {
+            if hides_deferred && it.is_deferred() {
+                0
+            } else if it.is_suspect {
                 1
             } else {
                 offsets.len() as u64
             }
         };
         let ready: u64 = self.claimable(queue, recipient).map(len).sum();
-        ready + unkeyed.min(self.room())
+        if unkeyed.contains(&self.next) {
+            ready + room.min(unkeyed.end - self.next)
+        } else {
+            ready
+        }
     }
 
     /// Returns the owner of a delivery that is in flight.
@@ -508,7 +519,8 @@ impl ConsumerGroup {
         }
         // Liveness: with a steady producer, every claim finds a new message. A suspect message has
         // a lower limit, and needs a batch to itself.
-        if offsets.is_empty() || deferred.limit == limit {
+        let may_share = deferred.limit == limit && !mutant!(config, DeferredNeedsEmptyBatch);
+        if offsets.is_empty() || may_share {
             let room = limit.saturating_sub(offsets.len());
             offsets.extend(deferred.offsets.into_iter().take(room));
         }
@@ -743,7 +755,9 @@ impl ConsumerGroup {
         self.keys = KeyQueues::default();
         // A requeued dead letter that waits for its key has a copy, or is still held.
         self.copies.retain(|it, _| self.messages.contains_key(it));
-        self.held.retain(|it| self.messages.contains_key(it));
+        if !mutant!(config, MoveRetainsRequeued) {
+            self.held.retain(|it| self.messages.contains_key(it));
+        }
         let pending = self.messages.iter();
         let pending = pending.filter(|(_, it)| it.queue == Queue::Messages);
         for offset in Vec::from_iter(pending.map(|(offset, _)| *offset)) {

@@ -609,13 +609,11 @@ impl LogState {
         end: u64,
     ) -> Option<u64> {
         let group = self.groups.get(name)?;
-        let is_unkeyed = queue == Queue::Messages && group.next >= self.keyed_until;
-        let unkeyed = end.saturating_sub(group.next) * u64::from(is_unkeyed);
         let recipient = Recipient {
             node,
             accepts_suspect: self.accepts_suspect(session),
         };
-        Some(group.available(queue, recipient, unkeyed))
+        Some(group.available(queue, recipient, self.keyed_until..end))
     }
 
     /// Returns whether a node should start an [admission](Self::admission) for a worker that wants
@@ -625,7 +623,10 @@ impl LogState {
     /// the other keys.
     #[must_use]
     pub fn is_starved(&self, name: &str, available: Option<u64>, batch: u32) -> bool {
-        let group = self.groups.get(name);
+        let group = self
+            .groups
+            .get(name)
+            .filter(|_| !mutant!(DeferredHidesKeys));
         available < Some(batch.into()) || group.is_some_and(ConsumerGroup::has_deferred)
     }
 

@@ -480,7 +480,8 @@ impl ClientMachine {
                 if let Some(watch) = self.watches.get_mut(&id)
                     && !mutant!(self.config, MovedWatchProgresses)
                 {
-                    watch.leave_link(self.progress);
+                    let is_lost = mutant!(self.config, MovedWatchLosesProgress);
+                    watch.leave_link(self.progress.filter(|_| !is_lost));
                 }
             }
             (GatewayMessage::Answered(id, result), _) => {

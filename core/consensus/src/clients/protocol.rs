@@ -327,6 +327,6 @@ pub enum GatewayMessage {
     Refused(GatewayRefusal),
     /// A watch has no change up to this version, which includes its target. The watch continues.
     Reached(u64, Version),
-    /// A watch has changes, which are sent on a stream for long results.
+    /// A watch has changes, which are sent on a stream for long results or wait for one.
     Moved(u64),
 }

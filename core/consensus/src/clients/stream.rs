@@ -240,10 +240,11 @@ impl ClientStream {
         self.results.is_empty() && unsent < FRAGMENT_LEN
     }
 
-    /// Returns whether the driver may produce the answer of a further watch, which could be long.
+    /// Returns the maximum size in bytes of the next answer of a watch, if it must be short. A slow
+    /// client would otherwise retain a long answer for each of its watches.
     #[must_use]
-    pub fn accepts_changes(&self) -> bool {
-        self.moved.len() < RESULT_STREAMS
+    pub fn answer_len_max(&self) -> Option<usize> {
+        (self.moved.len() >= RESULT_STREAMS).then_some(FRAGMENT_LEN)
     }
 
     /// Records that the driver sends the answer of a watch on a stream for long results.
@@ -265,7 +266,7 @@ impl ClientStream {
         self.results.push_back(message);
     }
 
-    /// Reports that no watch without a queued or moved answer has a change up to `version`.
+    /// Reports that no watch without a queued, moved or postponed answer has a change up to `version`.
     pub fn push_progress(&mut self, version: Version) {
         if !self.watches.is_empty() {
             self.results

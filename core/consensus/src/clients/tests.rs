@@ -435,6 +435,16 @@ fn the_tests_detect_the_mutants() {
                 "a watch skips no changes",
             ),
             (
+                Mutant::MovedWatchLosesProgress,
+                assert_moved_changes_are_requested_again,
+                "a watch skips no changes",
+            ),
+            (
+                Mutant::ShortResultExtendsRead,
+                assert_only_long_results_extend_a_read,
+                "a short result extends no read",
+            ),
+            (
                 Mutant::ClientEvictsMember,
                 assert_clients_evict_only_clients,
                 "a member's session is not evicted",

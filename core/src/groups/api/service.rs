@@ -66,7 +66,9 @@ pub(crate) trait ClientWatches: Send {
     /// Makes [`poll`](Self::poll) report the progress once all watches are idle.
     fn request_progress(&mut self);
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<WatchEvent>;
+    /// Returns the next event. A watch whose answer could exceed `len_max` bytes is postponed until
+    /// a call has no limit.
+    fn poll(&mut self, cx: &mut Context<'_>, len_max: Option<usize>) -> Poll<WatchEvent>;
 }
 
 /// An event of [`ClientWatches`].
@@ -75,7 +77,9 @@ pub(crate) enum WatchEvent {
     Answer(u64, ReadAnswer),
     /// A watch has reached its target without a change, and continues after this version.
     Reached(u64, Version),
-    /// No watch has a change up to this version.
+    /// A watch has changes, which exceed the limit on an answer.
+    Postponed(u64),
+    /// Only postponed watches have a change up to this version.
     Progress(Version),
 }
 

@@ -204,12 +204,10 @@ impl GatewayStream {
             let has_room = self.machine.has_room(unsent_results);
             let accepts = self.machine.accepts_commands();
             let short = &mut self.results.short;
-            let mut watches = self
-                .watches
-                .as_mut()
-                .filter(|_| self.machine.accepts_changes());
+            let mut watches = self.watches.as_mut();
+            let len_max = self.machine.answer_len_max();
             let produced = poll_fn(|cx| match (short.poll_recv(cx), &mut watches) {
-                (Poll::Pending, Some(watches)) => watches.poll(cx).map(Either::Right),
+                (Poll::Pending, Some(watches)) => watches.poll(cx, len_max).map(Either::Right),
                 (result, _) => result.map(Either::Left),
             });
             let flushed = async {
@@ -372,10 +370,10 @@ impl GatewayStream {
                     .try_recv()
                     .ok()
                     .map(|it| self.push_result(it)),
-                _ if !self.machine.accepts_changes() => None,
                 _ => {
                     let cx = &mut Context::from_waker(Waker::noop());
-                    match self.watches.as_mut().map(|watches| watches.poll(cx)) {
+                    let len_max = self.machine.answer_len_max();
+                    match self.watches.as_mut().map(|it| it.poll(cx, len_max)) {
                         Some(Poll::Ready(event)) => Some(event),
                         _ => None,
                     }
@@ -436,6 +434,9 @@ impl GatewayStream {
                 let message = GatewayMessage::Reached(id, version);
                 self.machine.push_result(message);
             }
+            // Safety: the client would otherwise apply later progress to the watch.
+            WatchEvent::Postponed(_) if mutant!(PostponedWatchProgresses) => {}
+            WatchEvent::Postponed(id) => self.machine.push_result(GatewayMessage::Moved(id)),
             WatchEvent::Progress(version) => self.machine.push_progress(version),
         }
     }

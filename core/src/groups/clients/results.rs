@@ -1,15 +1,16 @@
 //! Sends the result of a read on the stream that fits its size.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::clients::{
     FRAGMENT_LEN, GatewayMessage, GatewayRefusal, RESULT_STREAMS, ResultParts,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::ClientProtocol;
 use super::server::queue;
@@ -44,8 +45,7 @@ pub(super) struct ResultPaths {
     ended: mpsc::UnboundedSender<u64>,
     /// See [`ReadContext::turn`](crate::groups::ReadContext::turn).
     turns: Arc<Semaphore>,
-    /// The permit of the read that runs without a turn, to find out whether its result is short.
-    trial: Arc<Semaphore>,
+    trial: TrialLock,
     /// The unused streams for long results, least recently used first, with one permit for each.
     idle: Mutex<VecDeque<LinkSender<ClientProtocol>>>,
     permits: Arc<Semaphore>,
@@ -60,7 +60,7 @@ impl ResultPaths {
             short: short_sender,
             ended: ended_sender,
             turns: Arc::new(Semaphore::new(RESULT_STREAMS)),
-            trial: Arc::new(Semaphore::new(1)),
+            trial: TrialLock::new(),
             permits: Arc::new(Semaphore::new(streams.len())),
             idle: Mutex::new(streams),
             long_messages: AtomicU64::new(0),
@@ -77,6 +77,41 @@ impl ResultPaths {
     }
 }
 
+/// Admits one read at a time to run without a turn, to find out whether its result is short.
+///
+/// Liveness: a trial can read the disk, so the lock passes to the newest and the oldest read
+/// alternately. A read therefore waits neither for a backlog of earlier reads, nor for a steady
+/// flow of later ones.
+struct TrialLock {
+    /// Stores a notification while the lock is free.
+    released: Notify,
+    prefers_newest: AtomicBool,
+}
+
+impl TrialLock {
+    fn new() -> Self {
+        let released = Notify::new();
+        released.notify_one();
+        Self {
+            released,
+            prefers_newest: AtomicBool::new(true),
+        }
+    }
+
+    /// Cancel safe, because a dropped waiter passes its notification on.
+    async fn acquire(&self) {
+        self.released.notified().await;
+    }
+
+    fn release(&self) {
+        if self.prefers_newest.fetch_not(Ordering::Relaxed) {
+            self.released.notify_last();
+        } else {
+            self.released.notify_one();
+        }
+    }
+}
+
 /// A stream for long results, while one result uses it.
 struct UsedStream {
     sender: LinkSender<ClientProtocol>,
@@ -87,7 +122,8 @@ struct UsedStream {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnState {
     Unknown,
-    /// All turns are taken, so the read may only produce a short result.
+    /// All turns are taken, so the read holds the [`TrialLock`], and may only produce a short
+    /// result.
     Trial,
     /// The result of the trial was long.
     Required,
@@ -122,7 +158,7 @@ impl ResultWriter {
         let must_repeat = self.turn_state == TurnState::Trial && self.parts.is_long();
         if must_repeat {
             self.parts = ResultParts::default();
-            self.turn = None;
+            self.paths.trial.release();
             self.turn_state = TurnState::Required;
         }
         must_repeat
@@ -187,14 +223,16 @@ impl ResultWriter {
 
 impl RemoteOutput for ResultWriter {
     fn turn(&mut self) -> BoxFuture<'_, ()> {
-        // Liveness: a long result holds its turn until it is sent, so a short one must not wait.
-        let is_taken = self.paths.turns.available_permits() == 0;
-        let mut permits = self.paths.turns.clone();
-        if is_taken && self.turn_state == TurnState::Unknown {
-            self.turn_state = TurnState::Trial;
-            permits = self.paths.trial.clone();
-        }
-        Box::pin(async { self.turn = permits.acquire_owned().await.ok() })
+        Box::pin(async {
+            // Liveness: a short result must not wait until the long ones have been sent.
+            let is_taken = self.paths.turns.available_permits() == 0;
+            if is_taken && self.turn_state == TurnState::Unknown && !mutant!(ShortReadAwaitsTurn) {
+                self.paths.trial.acquire().await;
+                self.turn_state = TurnState::Trial;
+            } else {
+                self.turn = self.paths.turns.clone().acquire_owned().await.ok();
+            }
+        })
     }
 
     fn send(&mut self, part: Bytes) -> BoxFuture<'_, Result<(), ServiceError>> {
@@ -214,6 +252,9 @@ impl RemoteOutput for ResultWriter {
 
 impl Drop for ResultWriter {
     fn drop(&mut self) {
+        if self.turn_state == TurnState::Trial {
+            self.paths.trial.release();
+        }
         // The permit is released only after its stream has returned.
         if let Some(UsedStream { sender, _permit }) = self.stream.take() {
             self.paths.idle.lock().ignore_poison().push_back(sender);

@@ -140,9 +140,7 @@ fn poison_messages_do_not_starve_the_others(mut log: TestLog) {
     assert_eq!(attempts, [15; 3], "the poison messages take turns");
 }
 
-#[test]
-fn a_message_that_has_failed_often_fills_a_batch_of_new_ones() {
-    let mut log = TestLog::new(None);
+fn a_message_that_has_failed_often_fills_a_batch_of_new_ones(mut log: TestLog) {
     let worker = log.join(0);
     log.append(".");
     for _ in 0..11 {
@@ -153,10 +151,10 @@ fn a_message_that_has_failed_often_fills_a_batch_of_new_ones() {
     log.append("...");
     let offsets = |batch: Vec<Granted>| Vec::from_iter(batch.iter().map(|it| it.claimed.offset));
     assert_eq!(offsets(log.recv(worker, 2)), [1, 2]);
-    assert_eq!(offsets(log.recv(worker, 2)), [0, 3]);
+    assert_eq!(offsets(log.recv(worker, 2)), [0, 3], "the batch is filled");
 }
 
-const RULES: [MutantTest<TestLog>; 4] = [
+const RULES: [MutantTest<TestLog>; 6] = [
     (
         Mutant::RetryWithoutBackoff,
         the_backoff_of_a_single_node_doubles_up_to_a_minute,
@@ -177,6 +175,16 @@ const RULES: [MutantTest<TestLog>; 4] = [
         poison_messages_do_not_starve_the_others,
         "poison starves no message",
     ),
+    (
+        Mutant::DeferredHidesKeys,
+        poison_messages_do_not_starve_the_others,
+        "poison starves no message",
+    ),
+    (
+        Mutant::DeferredNeedsEmptyBatch,
+        a_message_that_has_failed_often_fills_a_batch_of_new_ones,
+        "the batch is filled",
+    ),
 ];
 
 #[test]
@@ -188,5 +196,9 @@ fn the_rules_for_retries_hold() {
 
 #[test]
 fn deliberate_bugs_are_detected() {
-    assert_noticed(&RULES, |mutant| TestLog::new(Some(mutant)));
+    assert_noticed(&RULES, |mutant| {
+        // The queries of the state have no configuration.
+        Mutant::enable_on_thread(Some(mutant));
+        TestLog::new(None)
+    });
 }

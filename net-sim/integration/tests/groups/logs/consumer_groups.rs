@@ -641,7 +641,7 @@ fn a_moved_consumer_group_delivers_exactly_the_messages_from_its_new_offset() {
 }
 
 #[test]
-fn a_move_past_a_requeued_dead_letter_releases_the_retention() {
+pub(super) fn a_move_past_a_requeued_dead_letter_releases_the_retention() {
     run(1, async |cluster| {
         let [log] = cluster.open(["a"], &in_memory()).await;
         log.set_retention(Retention::default().max_messages(2))
@@ -658,14 +658,14 @@ fn a_move_past_a_requeued_dead_letter_releases_the_retention() {
             next(&mut worker, offset, 1).await.ack().await?;
         }
         sleep(10 * SECOND).await;
-        assert_eq!(log.offsets().await?, 8..10);
+        assert_eq!(log.offsets().await?, 8..10, "the move releases the log");
         Ok(())
     });
 }
 
 #[cfg(feature = "long")]
 #[test]
-fn keys_resume_after_many_failures_while_a_producer_continues() {
+pub(super) fn keys_resume_after_many_failures_while_a_producer_continues() {
     run(3, async |cluster| {
         let logs = cluster.open(MEMBERS, &in_memory()).await;
         let links = smalti_sim::faults::LinkFaults::constant(SECOND / 40);
@@ -684,7 +684,10 @@ fn keys_resume_after_many_failures_while_a_producer_continues() {
             .map(|message| producer.append(message));
         smalti_core::select! {
             () = produce.for_each_concurrent(None, |it| it.map(drop)) => unreachable!(),
-            _ = next(&mut worker, 0, 12) => Ok(()),
+            resumed = timeout(5 * SECOND, next(&mut worker, 0, 12)) => {
+                assert!(resumed.is_some(), "the key resumes");
+                Ok(())
+            },
         }
     });
 }

@@ -14,6 +14,14 @@ fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig), expected: &'static
     });
 }
 
+/// Checks a test without a configuration, whose nodes all run on this thread.
+fn assert_detected_on_thread(mutant: Mutant, test: fn(), expected: &'static str) {
+    assert_noticed(&[(mutant, |test: fn()| test(), expected)], |mutant| {
+        Mutant::enable_on_thread(Some(mutant));
+        test
+    });
+}
+
 #[test]
 fn timestamp_decreases() {
     assert_detected(
@@ -247,5 +255,50 @@ fn watch_progress_ignored() {
         Mutant::WatchProgressIgnored,
         clients::watches::assert_idle_watch_survives_a_failover,
         "an idle watch does not lag",
+    );
+}
+
+#[test]
+fn unread_keys_hide_deferred() {
+    assert_detected_on_thread(
+        Mutant::UnreadKeysHideDeferred,
+        consumer_groups::keys_resume_after_many_failures_while_a_producer_continues,
+        "the key resumes",
+    );
+}
+
+#[test]
+fn move_retains_requeued() {
+    assert_detected_on_thread(
+        Mutant::MoveRetainsRequeued,
+        consumer_groups::a_move_past_a_requeued_dead_letter_releases_the_retention,
+        "the move releases the log",
+    );
+}
+
+#[test]
+fn short_read_awaits_turn() {
+    assert_detected_on_thread(
+        Mutant::ShortReadAwaitsTurn,
+        clients::bulk::a_short_message_does_not_wait_for_the_turns_of_large_ones,
+        "is delayed",
+    );
+}
+
+#[test]
+fn long_changes_block_watches() {
+    assert_detected_on_thread(
+        Mutant::LongChangesBlockWatches,
+        clients::bulk::a_short_change_does_not_wait_for_long_ones,
+        "is delayed",
+    );
+}
+
+#[test]
+fn postponed_watch_progresses() {
+    assert_detected_on_thread(
+        Mutant::PostponedWatchProgresses,
+        clients::bulk::a_change_that_waits_for_a_stream_survives_a_failover,
+        "no change is skipped",
     );
 }

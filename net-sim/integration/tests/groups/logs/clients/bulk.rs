@@ -1,13 +1,14 @@
 //! Clients that transfer much data over a slow path.
 
-use futures_util::future::{join, try_join_all};
-use smalti_core::collections::Map;
+use futures_util::future::{join, join_all, try_join_all};
+use smalti_core::collections::{Map, MapWriter};
 use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::primitives::Bytes;
 use smalti_core::select;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
+use tokio::sync::Mutex;
 
 use super::super::cluster::{LogCluster, MEMBERS, OUTSIDER, run};
 use super::super::{SECOND, durable, until};
@@ -28,15 +29,20 @@ fn limit_bandwidth(cluster: &LogCluster, members: &[&str]) {
     cluster.control().path(OUTSIDER, members, slow);
 }
 
+/// Opens the map on the three members, and waits until all of them vote.
+async fn open_blobs(cluster: &LogCluster) -> [MapWriter<u32, Bytes>; 3] {
+    let open = async |node| {
+        let map = Blobs::builder(&node, MAP).online_writer().await.unwrap();
+        until(|| map.status().voters.len() == 3).await;
+        map
+    };
+    cluster.on_each(MEMBERS, open).await
+}
+
 #[test]
 fn a_write_does_not_restart_a_large_read() {
     run(3, async |cluster| {
-        let open = async |node| {
-            let map = Blobs::builder(&node, MAP).online_writer().await.unwrap();
-            until(|| map.status().voters.len() == 3).await;
-            map
-        };
-        let maps = cluster.on_each(MEMBERS, open).await;
+        let maps = open_blobs(cluster).await;
         for key in 0..20 {
             maps[0].insert(key, blob(125_000)).await?;
         }
@@ -120,7 +126,7 @@ fn short_reads_wait_neither_for_large_writes_nor_for_large_results() {
 }
 
 #[test]
-fn a_short_message_does_not_wait_for_the_turns_of_large_ones() {
+pub(in super::super) fn a_short_message_does_not_wait_for_the_turns_of_large_ones() {
     run(1, async |cluster| {
         let member = cluster.node("a");
         let log = Log::<Bytes>::builder(&member, "blobs")
@@ -135,6 +141,83 @@ fn a_short_message_does_not_wait_for_the_turns_of_large_ones() {
         let reads = try_join_all((0..10).map(|_| client.read(1)));
         let read = assert_not_delayed(cluster, reads, short).await?;
         assert_eq!(read, vec![blob(400_000); 10]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_short_message_does_not_wait_for_the_disk_reads_of_large_ones() {
+    run(1, async |cluster| {
+        let member = cluster.node("a");
+        let node = cluster.node(OUTSIDER);
+        let builder = |node| Log::<Bytes>::builder(node, "blobs").with_config(durable());
+        let log = builder(&member).online_writer().await?;
+        log.append(blob(1)).await?;
+        for _ in 0..160 {
+            log.append(blob(100_000)).await?;
+        }
+        limit_bandwidth(cluster, &["a"]);
+        // Each access takes 1 to 10 ms, as on a hard disk.
+        cluster.control().disk("a").slow_down(100);
+        let client = builder(&node).client().await?;
+        let short = async || assert_eq!(client.read(0).await.unwrap(), blob(1));
+        let reads = try_join_all((1..=160).map(|offset| client.read(offset)));
+        let read = assert_not_delayed(cluster, reads, short).await?;
+        assert_eq!(read, vec![blob(100_000); 160]);
+        Ok(())
+    });
+}
+
+#[test]
+pub(in super::super) fn a_short_change_does_not_wait_for_long_ones() {
+    run(1, async |cluster| {
+        let member = cluster.node("a");
+        let map = Blobs::builder(&member, MAP).online_writer().await?;
+        limit_bandwidth(cluster, &["a"]);
+        let node = cluster.node(OUTSIDER);
+        let client = Blobs::builder(&node, MAP).client().await?;
+        // These are more changes than streams.
+        let mut long = Vec::from_iter((0..6).map(|key| client.watch_key(key, map.version())));
+        let watch = Mutex::new(client.watch_key(100, map.version()));
+        for key in 0..6 {
+            map.insert(key, blob(600_000)).await?;
+        }
+        let short = async || {
+            let written = map.insert(100, blob(1)).await.unwrap();
+            let changed = watch.lock().await.next().await.unwrap().unwrap();
+            assert_eq!(changed.version, written.version);
+        };
+        let changes = join_all(long.iter_mut().map(|watch| watch.next()));
+        for changed in assert_not_delayed(cluster, changes, short).await {
+            assert_eq!(changed.unwrap()?.changes.len(), 1);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+pub(in super::super) fn a_change_that_waits_for_a_stream_survives_a_failover() {
+    run(3, async |cluster| {
+        let maps = open_blobs(cluster).await;
+        limit_bandwidth(cluster, &MEMBERS);
+        let node = cluster.node(OUTSIDER);
+        let client = Blobs::builder(&node, MAP).client().await?;
+        let since = maps[0].insert(100, blob(1)).await?.version;
+        let mut watches = Vec::from_iter((0..12).map(|key| client.watch_key(key, since)));
+        let changes = join_all(watches.iter_mut().map(|watch| watch.next()));
+        let fail_over = async {
+            for key in 0..12 {
+                maps[0].insert(key, blob(600_000)).await.unwrap();
+            }
+            // The gateway reports its progress while the last changes wait.
+            sleep(5 * SECOND).await;
+            let gateway = MEMBERS[cluster.index_of(client.peer())];
+            cluster.control().crash(gateway);
+        };
+        let (changes, ()) = join(timeout(60 * SECOND, changes), fail_over).await;
+        for changed in changes.expect("no change is skipped") {
+            assert_eq!(changed.unwrap()?.changes.len(), 1);
+        }
         Ok(())
     });
 }

@@ -1,7 +1,7 @@
 //! Clients without a replica. The client is the outsider, which has no data directory.
 
 #[cfg(feature = "long")]
-mod bulk;
+pub(super) mod bulk;
 mod collections;
 pub(super) mod gateways;
 #[cfg(feature = "long")]
