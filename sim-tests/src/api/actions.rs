@@ -85,8 +85,8 @@ actions! {
     /// A call on a log or on its consumer group.
     LogCall {
         AppendJobs, AppendKeyed, AppendPoison, AppendInvalid, Work, FailJobs, DropJobs, StallJobs,
-        StopWorkers, MoveGroup, RejectPending, Requeue, TimeBacklog, TimeHotKey, TimeOutage,
-        TimePoison,
+        StopWorkers, MoveGroup, RejectPending, Requeue, AppendSteadily, LimitRetention, Consume,
+        TimeBacklog, TimeHotKey, TimeOutage, TimePoison, TimeRecovery,
     }
 }
 

@@ -178,6 +178,10 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         Mutant::FailedNodeNotAvoided
         | Mutant::FailureCountsAsLoss
         | Mutant::PoisonPrecedesBacklog
+        | Mutant::DeferredNeedsEmptyBatch
+        | Mutant::UnreadKeysHideDeferred
+        | Mutant::MoveRetainsRequeued
+        | Mutant::SubscribedBeforeStart
         | Mutant::MoveSkipsDrain => Some("api-logs"),
         _ => None,
     }

@@ -15,7 +15,7 @@ use crate::Options;
 /// The async methods that no world calls. Each entry is a part of a line of the form
 /// `TYPE IMPL_HEADER METHOD`.
 const EXEMPT: &[&str] = &[
-    // The world of logs has only consumer groups. `system` uses the other methods.
+    // The world of logs concentrates on consumer groups. `system` uses the other methods.
     "smalti::logs::",
     // These features have no world yet.
     "smalti::discovery::",
@@ -23,7 +23,6 @@ const EXEMPT: &[&str] = &[
     "smalti::groups::GroupBuilder ",
     "smalti::groups::GroupClient ",
     "smalti::groups::Events ",
-    " set_retention",
     // `system` restores backups.
     "smalti::admin::Backup ",
     " backup",

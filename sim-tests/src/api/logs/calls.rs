@@ -1,21 +1,25 @@
 //! The calls on a log, and the workers of its consumer group.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use smalti::Error;
 use smalti::groups::Gateway;
-use smalti::logs::{ConsumerStatus, GroupConsumer, Log, LogDelivery, LogError, LogRefusal};
+use smalti::logs::{
+    ConsumerStatus, GroupConsumer, Log, LogDelivery, LogError, LogRefusal, Retention,
+};
 use smalti::streams::Start;
 use smalti_sim::sleep;
 use tokio::sync::OnceCell;
 use tokio::task::{AbortHandle, spawn_local};
 
 use super::model::{DeliveryRecord, MoveRecord};
-use super::steps::{count_of, distance_of, plan_of};
+use super::steps::{count_of, distance_of, plan_of, producer_of, retained_of};
 use super::trials::TrialRequest;
 use crate::api::actions::{Argument, LogCall};
 use crate::api::excuses::OPERATIONS;
@@ -41,6 +45,27 @@ pub(super) enum JobKind {
 pub(in crate::api) struct Job {
     pub(super) kind: JobKind,
     pub(super) key: Option<u8>,
+}
+
+impl Job {
+    pub(super) const fn valid(key: Option<u8>) -> Self {
+        let kind = JobKind::Valid;
+        Self { kind, key }
+    }
+}
+
+/// A producer that appends valid jobs at a fixed rate, without waiting for their commits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ProducerPlan {
+    pub(super) jobs: usize,
+    /// The number of keys, which take turns. With zero, the jobs have no key.
+    pub(super) keys: u8,
+    pub(super) interval: Duration,
+}
+
+/// Returns the key of the job `index`, if that many `keys` take turns.
+pub(super) fn key_of(index: usize, keys: u8) -> Option<u8> {
+    index.checked_rem(keys.into()).map(|key| key as u8)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +117,7 @@ macro_rules! with_log {
         }
     };
 }
+pub(super) use with_log;
 
 #[derive(Default)]
 pub(in crate::api) struct LogHandles {
@@ -134,7 +160,7 @@ impl AppProcess {
     }
 
     /// Awaits a call, and checks that a fault explains its error.
-    async fn checked<T>(
+    pub(super) async fn checked<T>(
         &self,
         call: impl Future<Output = Result<T, impl Into<Error>>>,
     ) -> Option<T> {
@@ -178,10 +204,14 @@ impl AppProcess {
             LogCall::Requeue => drop(with_log!(self, |log| {
                 self.checked(log.requeue_dead_letters(WORKERS, ..)).await
             })),
+            LogCall::AppendSteadily => self.produce(producer_of(argument)).await,
+            LogCall::LimitRetention => self.limit_retention(retained_of(argument)).await,
+            LogCall::Consume => drop(self.consume_log(argument).await),
             LogCall::TimeBacklog
             | LogCall::TimeHotKey
             | LogCall::TimeOutage
-            | LogCall::TimePoison => {
+            | LogCall::TimePoison
+            | LogCall::TimeRecovery => {
                 self.journal().logs.trial = Some(TrialRequest {
                     call,
                     node: self.node,
@@ -205,21 +235,53 @@ impl AppProcess {
         self.checked(append).await;
     }
 
+    pub(super) async fn produce(&self, plan: ProducerPlan) {
+        let jobs = stream::iter(0..plan.jobs).then(async |index| {
+            sleep(plan.interval).await;
+            Job::valid(key_of(index, plan.keys))
+        });
+        jobs.for_each_concurrent(None, |job| self.append(job, 1))
+            .await;
+    }
+
+    /// Limits the number of retained messages, unless this node is a client.
+    pub(super) async fn limit_retention(&self, messages: u64) {
+        if let TypedLog::Member(log) = self.log().await {
+            self.journal().logs.has_retention = true;
+            let retention = Retention::default().max_messages(messages);
+            self.checked(log.set_retention(retention)).await;
+        }
+    }
+
+    pub(super) async fn offsets(&self) -> Option<Range<u64>> {
+        with_log!(self, |log| self.checked(log.offsets()).await)
+    }
+
     async fn move_group(&self, distance: u64) -> Option<()> {
-        let offsets = with_log!(self, |log| self.checked(log.offsets()).await)?;
-        let offset = offsets.end.saturating_sub(distance);
+        let offsets = self.offsets().await?;
+        let offset = offsets.end.saturating_sub(distance).max(offsets.start);
         let index = {
             let mut journal = self.journal();
             let period = journal.stamp().until(Stamp::NEVER);
             journal.logs.moves.push(MoveRecord { offset, period });
             journal.logs.moves.len() - 1
         };
-        with_log!(self, |log| {
-            self.checked(log.move_consumer_group(WORKERS, offset)).await
-        })?;
-        let mut journal = self.journal();
-        journal.logs.moves[index].period.until = journal.stamp();
-        Some(())
+        let request = async {
+            let result = with_log!(self, |log| log.move_consumer_group(WORKERS, offset).await);
+            let mut journal = self.journal();
+            match result {
+                Ok(()) => journal.logs.moves[index].period.until = journal.stamp(),
+                // Retention has removed the message in the meantime.
+                Err(LogError::Refused(LogRefusal::OffsetOutOfRange { first, .. }))
+                    if offset < first && journal.logs.has_retention =>
+                {
+                    journal.logs.moves[index].period.from = Stamp::NEVER;
+                }
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        self.checked(request).await
     }
 
     async fn reject_pending(&self) -> Option<()> {
@@ -278,18 +340,14 @@ impl AppProcess {
             let requested = self.journal().stamp();
             let batch = Rc::new(worker.recv_many(plan.batch).await?);
             let first = self.record_batch(&batch, requested, plan.health);
-            let is_in_outage = || self.journal().is_in_outage();
+            let outage_health = || self.journal().outage_health();
             match plan.health {
                 Health::ReturnsErrors => return Ok(()),
                 Health::Stalls => sleep(STALL).await,
-                Health::Healthy if !is_in_outage() => sleep(plan.job_length).await,
+                Health::Healthy if outage_health().is_none() => sleep(plan.job_length).await,
                 _ => {}
             }
-            let health = if is_in_outage() {
-                Health::Retries
-            } else {
-                plan.health
-            };
+            let health = outage_health().unwrap_or(plan.health);
             let batch = Rc::into_inner(batch).expect("the other references are weak");
             let decisions = (first..).zip(&batch);
             try_join_all(decisions.map(|(index, it)| self.decide(index, it, health))).await?;

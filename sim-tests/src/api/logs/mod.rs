@@ -4,6 +4,7 @@
 //! restarts with a new id. A restarted process starts its workers again.
 
 pub(super) mod calls;
+mod consumer;
 pub(super) mod model;
 pub(super) mod steps;
 mod trials;

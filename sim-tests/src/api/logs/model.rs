@@ -28,8 +28,17 @@ pub(super) struct DeliveryRecord {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MoveRecord {
     pub(super) offset: u64,
-    /// The time in which the move can take effect. It ends only if the call succeeds.
+    /// The time in which the move can take effect. It ends only if the call succeeds, and never
+    /// begins if the call is refused.
     pub(super) period: Period,
+}
+
+/// A time in which all jobs fail.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OutageRecord {
+    pub(super) period: Period,
+    /// The behaviour of all workers in that time.
+    pub(super) health: Health,
 }
 
 #[derive(Debug, Default)]
@@ -44,8 +53,9 @@ pub(in crate::api) struct LogRecords {
     pub(super) plans: BTreeMap<usize, Vec<WorkerPlan>>,
     pub(super) trial: Option<TrialRequest>,
     pub(super) leader: Option<PeerId>,
-    /// The time in which all jobs fail.
-    pub(super) outage: Option<Period>,
+    pub(super) outage: Option<OutageRecord>,
+    /// Whether a node has tried to limit the retention.
+    pub(super) has_retention: bool,
 }
 
 impl LogRecords {
@@ -72,11 +82,14 @@ impl LogRecords {
 }
 
 impl Journal {
-    pub(super) fn is_in_outage(&mut self) -> bool {
+    /// Returns the behaviour of all workers, if an outage is in progress.
+    pub(super) fn outage_health(&mut self) -> Option<Health> {
         let now = self.stamp();
-        self.logs
-            .outage
-            .is_some_and(|it| it.contains(now.until(now)))
+        let outage = self.logs.outage?;
+        outage
+            .period
+            .contains(now.until(now))
+            .then_some(outage.health)
     }
 
     /// Returns whether a rejection or lost deliveries can have turned a message into a dead letter.

@@ -2,16 +2,28 @@
 
 use std::time::Duration;
 
-use super::calls::{Health, WorkerPlan};
+use super::calls::{Health, ProducerPlan, WorkerPlan};
 use crate::api::actions::{ARGUMENTS, Argument, LogCall, NodeAction, StepAction};
 use crate::api::generator::Dice;
 use crate::api::world::{NodeSettings, Subject, WorldSetup, WorldStep};
 
-const TRIALS: [LogCall; 4] = [
+/// The trials that take minutes, which are expensive to simulate.
+const LONG_TRIALS: [LogCall; 4] = [
     LogCall::TimeBacklog,
     LogCall::TimeHotKey,
     LogCall::TimeOutage,
     LogCall::TimePoison,
+];
+
+/// A key that two failing messages block, and the operator's remedies. Independent steps would
+/// rarely apply several remedies to the same message.
+const INCIDENT: [LogCall; 6] = [
+    LogCall::AppendPoison,
+    LogCall::AppendPoison,
+    LogCall::Work,
+    LogCall::RejectPending,
+    LogCall::Requeue,
+    LogCall::MoveGroup,
 ];
 
 pub(in crate::api) fn setup(nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
@@ -45,21 +57,48 @@ pub(in crate::api) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldSte
     let mut enabled = usual.map(StepAction::Log).to_vec();
     let has_faults = dice.percent(50);
     enabled.extend(actions().into_iter().filter(|action| match action {
-        StepAction::Log(call) => !TRIALS.contains(call) && dice.percent(50),
+        StepAction::Log(LogCall::TimeRecovery) => false,
+        StepAction::Log(call) => !LONG_TRIALS.contains(call) && dice.percent(50),
         StepAction::Node(NodeAction::Pause) => dice.percent(40),
         _ => has_faults && dice.percent(40),
     }));
     let mut selected = Vec::from_iter((0..6 + dice.below(16)).map(|_| dice.pick(&enabled)));
-    // A trial takes minutes, which are expensive to simulate.
-    if dice.percent(10) {
-        selected.push(StepAction::Log(dice.pick(&TRIALS)));
+    match dice.below(10) {
+        0 => selected.push(StepAction::Log(dice.pick(&LONG_TRIALS))),
+        1 => selected.push(StepAction::Log(LogCall::TimeRecovery)),
+        _ => {}
     }
     let step = |action| WorldStep {
-        argument: dice.below(ARGUMENTS.into()) as u8,
         next_after_ms: dice.pick(&[None, None, Some(0), Some(100), Some(700)]),
-        ..WorldStep::new(dice.below(setup.nodes.len()), action)
+        ..step_of(setup, action, dice)
     };
-    selected.into_iter().map(step).collect()
+    let mut steps = Vec::from_iter(selected.into_iter().map(step));
+    if dice.percent(30) {
+        let index = dice.below(steps.len());
+        steps.splice(index..index, incident(setup, dice));
+    }
+    steps
+}
+
+fn step_of(setup: &WorldSetup, action: StepAction, dice: &mut Dice) -> WorldStep {
+    WorldStep {
+        argument: dice.below(ARGUMENTS.into()) as u8,
+        ..WorldStep::new(dice.below(setup.nodes.len()), action)
+    }
+}
+
+/// Returns most steps of the [`INCIDENT`], all with the same key.
+fn incident(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
+    let key = dice.below(2) as u8;
+    let mut steps = Vec::new();
+    for call in INCIDENT {
+        let mut step = step_of(setup, StepAction::Log(call), dice);
+        step.argument = step.argument / 2 * 2 + key;
+        // The worker needs time to fail.
+        step.next_after_ms = (call == LogCall::Work).then_some(700);
+        steps.extend(dice.percent(90).then_some(step));
+    }
+    steps
 }
 
 /// Returns the worker that a step starts, if it starts one.
@@ -84,6 +123,20 @@ pub(super) fn count_of(argument: Argument) -> usize {
     argument.choose([1, 2, 4])
 }
 
+/// Returns the producer that a step runs, whose jobs overlap with the next steps.
+pub(super) fn producer_of(argument: Argument) -> ProducerPlan {
+    ProducerPlan {
+        jobs: 8,
+        keys: argument.choose([0, 4]),
+        interval: Duration::from_millis(argument.choose([10, 100, 700])),
+    }
+}
+
+/// Returns the number of messages to which a step limits the retention.
+pub(super) fn retained_of(argument: Argument) -> u64 {
+    argument.choose([1, 3, 8])
+}
+
 /// Returns the distance from the end of the log to which a step moves the consumer group.
 pub(super) fn distance_of(argument: Argument) -> u64 {
     argument.choose([0, 1, 2, 5, 100])
@@ -105,7 +158,14 @@ pub(in crate::api) fn describe(call: LogCall, argument: Argument) -> String {
         LogCall::MoveGroup => format!("log.move_consumer_group(end - {})", distance_of(argument)),
         LogCall::RejectPending => "log.reject_pending(highest_attempt_offset)".to_owned(),
         LogCall::Requeue => "log.requeue_dead_letters(..)".to_owned(),
-        LogCall::TimeBacklog | LogCall::TimeHotKey | LogCall::TimeOutage | LogCall::TimePoison => {
+        LogCall::AppendSteadily => format!("run {:?}", producer_of(argument)),
+        LogCall::LimitRetention => format!("log.set_retention({} messages)", retained_of(argument)),
+        LogCall::Consume => "log.consumer().build(), append a job, and receive it".to_owned(),
+        LogCall::TimeBacklog
+        | LogCall::TimeHotKey
+        | LogCall::TimeOutage
+        | LogCall::TimePoison
+        | LogCall::TimeRecovery => {
             format!("run the trial {call:?} after the last step")
         }
     }

@@ -1,12 +1,15 @@
 //! The start and the end of a world of logs, and the *trials*, which time a backlog without faults.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use smalti_sim::sleep;
 
-use super::calls::{Health, Job, JobKind, TypedLog, WORKERS, WorkerPlan};
+use super::calls::{Health, Job, JobKind, ProducerPlan, TypedLog, WORKERS, WorkerPlan, key_of};
+use super::model::OutageRecord;
 use crate::api::actions::{Argument, LogCall};
 use crate::api::engine::{Completion, Script};
+use crate::api::journal::Stamp;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The consumer group of a trial, which has the default settings.
@@ -16,6 +19,8 @@ const TIMED: &str = "timed";
 const ENDS_WITHIN: Duration = Duration::from_secs(90);
 /// The number of messages that starve one worker if they always fail, and always come first.
 const POISON_MESSAGES: usize = 8;
+/// The number of failed attempts after which a message follows the new ones.
+const PREFERRED_ATTEMPTS: usize = 10;
 
 /// The step that has selected the trial.
 #[derive(Clone, Copy, Debug)]
@@ -35,9 +40,13 @@ struct Trial {
     /// The number of messages that precede the jobs, and always fail.
     poison: usize,
     jobs: usize,
-    key: Option<u8>,
+    /// The number of keys, which take turns.
+    keys: u8,
     /// The time for which all jobs fail, from the end of the first ones.
     outage: Duration,
+    /// If set, all jobs fail until their tenth attempt, after which this producer starts. The
+    /// limit then counts from the end of the outage.
+    producer: Option<ProducerPlan>,
     /// The time in which all jobs must be processed.
     limit: Duration,
 }
@@ -55,8 +64,9 @@ impl Trial {
             job_length: SECOND / 10,
             poison: 0,
             jobs: 5,
-            key: None,
+            keys: 0,
             outage: Duration::ZERO,
+            producer: None,
             limit: Duration::ZERO,
         };
         match request.call {
@@ -70,7 +80,7 @@ impl Trial {
                 trial.sick_node = sick_node;
                 trial.batch = 64;
                 trial.jobs = argument.choose([40, 10, 10, 10]);
-                trial.key = Some(0);
+                trial.keys = 1;
                 trial.limit = trial.jobs as u32 * (cycle(trial.job_length) + SECOND);
             }
             LogCall::TimeOutage => {
@@ -79,6 +89,25 @@ impl Trial {
                 trial.jobs = 6 * trial.workers.iter().sum::<usize>();
                 trial.outage = argument.choose([SECOND / 2, 2 * SECOND, 5 * SECOND]);
                 trial.limit = 2 * 6 * cycle(trial.job_length);
+            }
+            LogCall::TimeRecovery => {
+                if argument.choose([true, true, true, true, false]) {
+                    trial.workers = (0..nodes).map(|it| usize::from(it == node)).collect();
+                }
+                trial.keys = argument.choose([0, 1, 3]);
+                // Each batch has room, because a key has only one ready message, and the producer
+                // appends fewer than 64 messages in a cycle.
+                trial.batch = match trial.keys {
+                    0 => 64,
+                    keys => argument.choose([keys.into(), 64]),
+                };
+                trial.producer = Some(ProducerPlan {
+                    jobs: usize::MAX,
+                    keys: trial.keys,
+                    // A further message arrives during each command.
+                    interval: (round_trip / 2).max(SECOND / 100),
+                });
+                trial.limit = SECOND + 2 * trial.jobs as u32 * cycle(trial.job_length);
             }
             _ => {
                 trial.workers = (0..nodes).map(|it| usize::from(it == node)).collect();
@@ -127,9 +156,28 @@ impl Script {
             let violation = "after the last step, healthy workers do not complete all messages";
             self.journal().time_out(violation.to_owned());
         }
+        self.check_retention().await;
         let trial = self.journal().logs.trial;
         if let Some(request) = trial.filter(|_| !self.journal().has_failed()) {
             self.run_trial(request).await;
+        }
+    }
+
+    /// Checks that an idle consumer group retains no message, whatever has happened to it.
+    async fn check_retention(&self) {
+        let removal = self.send(0, async |process| {
+            process.limit_retention(1).await;
+            while process
+                .offsets()
+                .await
+                .is_none_or(|it| it.end - it.start > 1)
+            {
+                sleep(SECOND / 4).await;
+            }
+        });
+        if !self.wait(ENDS_WITHIN, || removal.is_done()).await {
+            let violation = "after the last step, an idle consumer group blocks the retention";
+            self.journal().time_out(violation.to_owned());
         }
     }
 
@@ -162,12 +210,16 @@ impl Script {
         let round_trip = self.run.setup.round_trip();
         let trial = Trial::new(request, nodes.len(), leader, round_trip);
         let Trial {
-            poison, jobs, key, ..
+            poison, jobs, keys, ..
         } = trial;
         self.on_each(&[0], "append", async move |process| {
-            let job = |kind| Job { kind, key };
-            process.append(job(JobKind::Poison), poison).await;
-            process.append(job(JobKind::Valid), jobs).await;
+            let kind = JobKind::Poison;
+            process.append(Job { kind, key: None }, poison).await;
+            let turns = usize::from(keys.max(1));
+            for turn in 0..turns {
+                let count = (turn..jobs).step_by(turns).count();
+                process.append(Job::valid(key_of(turn, keys)), count).await;
+            }
             Ok(())
         })
         .await;
@@ -184,12 +236,26 @@ impl Script {
             vec![plan; trial.workers[node]]
         });
         let first = self.journal().logs.deliveries.len();
-        let start = self.journal().stamp().plus(trial.job_length);
-        self.journal().logs.outage = Some(start.until(start).extended(trial.outage));
+        let last = self.journal().logs.appended.keys().next_back().copied();
+        if let Some(producer) = trial.producer {
+            self.exhaust_attempts(&trial, first).await;
+            self.send(0, async move |process| process.produce(producer).await);
+            // The producer is in a steady state when the outage ends.
+            self.sleep(3 * round_trip + SECOND / 10).await;
+            self.journal().logs.outage = None;
+        } else {
+            let start = self.journal().stamp().plus(trial.job_length);
+            self.journal().logs.outage = Some(OutageRecord {
+                period: start.until(start).extended(trial.outage),
+                health: Health::Retries,
+            });
+        }
         let processed = || {
             let journal = self.journal();
             let deliveries = journal.logs.deliveries[first..].iter();
-            deliveries.filter(|it| it.is_processed).count()
+            deliveries
+                .filter(|it| it.is_processed && Some(it.offset) <= last)
+                .count()
         };
         if !self.wait(trial.limit, || processed() >= jobs).await {
             let violation = format!(
@@ -197,6 +263,33 @@ impl Script {
                 processed()
             );
             self.journal().time_out(violation);
+        }
+    }
+
+    /// Starts an outage, and waits until each job that its key does not block has had its preferred
+    /// attempts. The deliveries of the trial start at the index `first`.
+    async fn exhaust_attempts(&self, trial: &Trial, first: usize) {
+        let now = self.journal().stamp();
+        // With the default backoff, the steady producer would have to run for a minute.
+        self.journal().logs.outage = Some(OutageRecord {
+            period: now.until(Stamp::NEVER),
+            health: Health::RetriesImmediately,
+        });
+        let unblocked = key_of(0, trial.keys).map_or(trial.jobs, |_| trial.keys.into());
+        let have_failed = || {
+            let mut attempts = BTreeMap::<u64, usize>::new();
+            for delivery in &self.journal().logs.deliveries[first..] {
+                *attempts.entry(delivery.offset).or_default() += 1;
+            }
+            attempts
+                .values()
+                .filter(|it| **it >= PREFERRED_ATTEMPTS)
+                .count()
+                >= unblocked
+        };
+        if !self.wait(ENDS_WITHIN, have_failed).await {
+            self.journal()
+                .time_out(format!("failed jobs are not retried: {trial:?}"));
         }
     }
 }
