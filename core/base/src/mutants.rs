@@ -365,6 +365,7 @@ mutants! {
     ReserveIgnored: "commands that add data do not use the reserve of the disk",
     HeadroomIgnored: "a node keeps space for the next snapshot of its largest group",
     FullDiskNotCompacted: "a member compacts its log early if its node is low on space",
+    AbandonedSnapshotAwaitsCommit: "the file of an abandoned snapshot is removed without a commit",
     FullDiskNotCleaned: "a node that is low on space cleans its write-ahead log early",
     SnapshotTurnIgnored: "a node that is low on space writes one snapshot at a time",
     DownloadSpaceUnchecked: "a member downloads only a snapshot for which it has space",

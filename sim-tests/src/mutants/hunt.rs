@@ -359,6 +359,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SyncOmitsTombstones
         // No campaign has idle groups on a full disk.
         | Mutant::FullDiskNotCleaned
+        // Few seeds abandon a snapshot whose space the same commit needs.
+        | Mutant::AbandonedSnapshotAwaitsCommit
         // No campaign overloads its nodes with many groups.
         | Mutant::ElectionBackoffSkipped
         // At most one in 15,000 runs reaches these cases.

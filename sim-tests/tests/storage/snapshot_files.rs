@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use smalti_base::id::Digest;
+use smalti_base::{Mutant, assert_noticed};
 use smalti_consensus::{Chunk, DownloadPart, StorageEngine, StorageError, Write};
 use smalti_core::Wal;
 use smalti_core::runtime::Disk;
@@ -222,6 +223,30 @@ fn an_abandoned_download_makes_room_for_a_commit_that_has_failed() {
     append(&mut run, &mut store, "a", 10, 500_000).unwrap_err();
     drop(handle);
     run.sync(&mut store).unwrap();
+}
+
+#[test]
+fn an_abandoned_snapshot_makes_room_for_the_next_one_in_the_same_commit() {
+    fn check(mutant: Option<Mutant>) {
+        Mutant::enable_on_thread(mutant);
+        let (mut run, mut store) = with_log(0, 9, 100);
+        for step in snapshot(3, 8).into_iter().take(8) {
+            write(&mut run, &mut store, step).unwrap();
+        }
+        leave_no_space(&run);
+        for step in snapshot(7, 4) {
+            let change = Change::Write(group(), Box::new(step));
+            run.apply(&mut store, change).unwrap();
+        }
+        run.sync(&mut store).expect("the commit fits");
+        assert_eq!(snapshot_files(&run).len(), 1);
+        run.disk.crash();
+        drop(store);
+        run.recover().unwrap();
+    }
+    check(None);
+    let mutant = Mutant::AbandonedSnapshotAwaitsCommit;
+    assert_noticed(&[(mutant, check, "the commit fits")], Some);
 }
 
 fn leave_no_space(run: &StoreRun) {

@@ -7,7 +7,7 @@
 //!
 //! A download is written to an unreferenced file. If the member installs the snapshot, that file
 //! becomes the snapshot's file, so each chunk is written only once. Otherwise, the file is removed
-//! without a commit.
+//! without a commit, like that of any other incomplete snapshot.
 
 mod file;
 
@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId};
+use smalti_base::mutant;
 use smalti_consensus::{Chunk, DownloadPart, Manifest, Position, Snapshot, StorageError};
 
 use self::file::{GrowingFile, SnapshotFile, missing, name_of, number_of};
@@ -143,7 +144,7 @@ impl SnapshotFiles {
             file.write(&*disk, false).map_err(failed)
         });
         if !matches!(written, Ok(()) | Err(StorageError::Disk { .. })) {
-            self.remove_download(number);
+            self.remove_incomplete(number);
         }
         written
     }
@@ -208,7 +209,7 @@ impl SnapshotFiles {
     /// error.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         for number in self.abandoned_downloads().collect::<Vec<_>>() {
-            self.remove_download(number);
+            self.remove_incomplete(number);
         }
         for (number, file) in &mut self.growing {
             file.write(&*self.disk, self.completed.contains(number))?;
@@ -277,10 +278,10 @@ impl SnapshotFiles {
         }
     }
 
-    /// Removes the file of a download, to which no manifest refers.
+    /// Removes the file of an incomplete snapshot, to which no manifest refers.
     ///
     /// Liveness: the next commit may need the space, so the removal must not wait for it.
-    fn remove_download(&mut self, number: u64) {
+    fn remove_incomplete(&mut self, number: u64) {
         self.growing.remove(&number);
         self.downloads.remove(&number);
         if remove_if_present(&*self.disk, &name_of(number)).is_err() {
@@ -290,7 +291,12 @@ impl SnapshotFiles {
 
     /// Abandons a snapshot that was being written.
     pub(super) fn abandon(&mut self, staged: Option<StagedSnapshot>) {
-        self.discard(staged.and_then(|staged| staged.file));
+        match staged.and_then(|staged| staged.file) {
+            Some(number) if !mutant!(AbandonedSnapshotAwaitsCommit) => {
+                self.remove_incomplete(number);
+            }
+            file => self.discard(file),
+        }
     }
 
     /// Discards the downloads of a group that the node has left.
