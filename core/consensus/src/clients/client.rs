@@ -8,7 +8,9 @@ use smalti_base::mutant;
 use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, Instant};
 
-use super::protocol::{ClientMessage, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX};
+use super::protocol::{
+    ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX,
+};
 use super::selection::SelectionInput;
 use crate::replica::{Applied, SessionClient};
 use crate::{
@@ -54,6 +56,15 @@ pub enum ReadFailure {
     TimedOut,
     /// The gateway has rejected the query for this reason.
     Invalid(DisplayText),
+}
+
+/// The received bytes of incomplete messages with results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IncompleteResults {
+    /// The bytes on the stream for short results.
+    pub short: usize,
+    /// The bytes on the streams for long results.
+    pub long: usize,
 }
 
 #[derive(Debug)]
@@ -112,6 +123,20 @@ struct PartialResult {
     parts: Vec<Bytes>,
     /// The beginning of the next part.
     fragments: Vec<u8>,
+    /// The total size of the parts in bytes.
+    len: usize,
+}
+
+impl PartialResult {
+    /// Adds the end of a part.
+    fn push(&mut self, mut part: Bytes) {
+        if !self.fragments.is_empty() {
+            self.fragments.extend_from_slice(&part);
+            part = std::mem::take(&mut self.fragments).into();
+        }
+        self.len += part.len();
+        self.parts.push(part);
+    }
 }
 
 /// The commands and the reads of one client of one group.
@@ -151,8 +176,8 @@ pub struct ClientMachine {
     /// The term in which this client has last tried to move to the leader.
     followed: Option<Term>,
     partial: BTreeMap<u64, PartialResult>,
-    /// The received bytes of incomplete messages with results, at the gateway's last heartbeat.
-    incomplete: usize,
+    /// The incomplete messages at the gateway's last heartbeat.
+    incomplete: IncompleteResults,
     check_at: Instant,
     answers: VecDeque<(u64, Result<ReadAnswer, ReadFailure>)>,
     reached: VecDeque<(u64, Version)>,
@@ -187,7 +212,7 @@ impl ClientMachine {
             return_at: Instant::ZERO,
             followed: None,
             partial: BTreeMap::new(),
-            incomplete: 0,
+            incomplete: IncompleteResults::default(),
             check_at: Instant::ZERO,
             answers: VecDeque::new(),
             reached: VecDeque::new(),
@@ -278,7 +303,7 @@ impl ClientMachine {
         self.messages.clear();
         self.attaching = None;
         self.partial.clear();
-        self.incomplete = 0;
+        self.incomplete = IncompleteResults::default();
         self.watch_count = 0;
         self.unheard = 0;
         let progress = self
@@ -374,10 +399,18 @@ impl ClientMachine {
         is_pending.then(|| self.partial.entry(id).or_default())
     }
 
-    /// Records the number of received bytes of incomplete messages with results. The driver calls
-    /// this before each heartbeat, which overtakes those messages on a slow path.
-    pub fn record_incomplete(&mut self, now: Instant, len: usize) {
-        if std::mem::replace(&mut self.incomplete, len) != len {
+    /// Records the incomplete messages with results. The driver calls this before each heartbeat,
+    /// which overtakes those messages on a slow path.
+    ///
+    /// Only long results extend the timeouts of reads. One lost packet leaves a short result
+    /// incomplete, and the short changes of a busy watch never end.
+    pub fn record_incomplete(&mut self, now: Instant, incomplete: IncompleteResults) {
+        let before = std::mem::replace(&mut self.incomplete, incomplete);
+        if before == incomplete {
+            return;
+        }
+        self.unheard = 0;
+        if before.long != incomplete.long || mutant!(self.config, ShortResultExtendsRead) {
             self.record_transfer(now);
         }
     }
@@ -462,15 +495,13 @@ impl ClientMachine {
                 }
                 self.record_transfer(now);
             }
-            (GatewayMessage::Part(id, mut part), _) => {
-                if let Some(PartialResult { parts, fragments }) = self.partial_result(id) {
-                    if !fragments.is_empty() {
-                        fragments.extend_from_slice(&part);
-                        part = std::mem::take(fragments).into();
-                    }
-                    parts.push(part);
-                }
-                if let Some(read) = self.reads.get_mut(&id) {
+            (GatewayMessage::Part(id, part), _) => {
+                let Some(result) = self.partial_result(id) else {
+                    return;
+                };
+                result.push(part);
+                let is_long = result.len > FRAGMENT_LEN;
+                if let Some(read) = self.reads.get_mut(&id).filter(|_| is_long) {
                     read.progress_at = now;
                 }
             }

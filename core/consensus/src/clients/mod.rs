@@ -14,7 +14,7 @@ mod stream;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
 
-pub use self::client::{ClientMachine, ReadAnswer, ReadFailure, ReadMode};
+pub use self::client::{ClientMachine, IncompleteResults, ReadAnswer, ReadFailure, ReadMode};
 pub(crate) use self::gateway::{Forwarded, GatewayMachine};
 pub use self::protocol::{
     CLIENTS_ALPN, CLIENTS_MAX, CONSUMERS_MAX, ClientId, ClientMessage, ClientOpening,

@@ -372,8 +372,8 @@ fn a_result_that_overtakes_the_status_of_its_generation_counts_as_seen() {
 fn heartbeats_that_overtake_a_result_do_not_end_the_use_of_a_gateway() {
     let (mut client, _) = served(&Config::default());
     client.read(NOW, 0, ReadMode::Weak, bytes::Bytes::new());
-    for (incomplete, is_unheard) in [(100, false), (200, false), (300, false), (300, true)] {
-        client.record_incomplete(NOW, incomplete);
+    for (short, is_unheard) in [(100, false), (200, false), (300, false), (300, true)] {
+        client.record_incomplete(NOW, IncompleteResults { short, long: 0 });
         client.receive(
             NOW,
             GatewayMessage::Idle {
@@ -382,6 +382,31 @@ fn heartbeats_that_overtake_a_result_do_not_end_the_use_of_a_gateway() {
         );
         assert_eq!(client.is_unheard(), is_unheard);
     }
+}
+
+fn assert_only_long_results_extend_a_read(config: Config) {
+    let midway = NOW + Duration::from_secs(20);
+    let is_extended = |incomplete, part_lens: &[usize]| {
+        let (mut client, _) = served(&config);
+        client.read(NOW, 0, ReadMode::Strong, bytes::Bytes::new());
+        client.record_incomplete(midway, incomplete);
+        for len in part_lens {
+            client.receive(midway, GatewayMessage::Part(0, vec![0; *len].into()));
+        }
+        client.poll_reads(NOW + Duration::from_secs(30));
+        client.poll_answer().is_none()
+    };
+    let none = IncompleteResults::default();
+    let short = IncompleteResults { short: 100, ..none };
+    assert!(!is_extended(short, &[]), "a short result extends no read");
+    assert!(!is_extended(none, &[FRAGMENT_LEN]));
+    assert!(is_extended(IncompleteResults { long: 100, ..none }, &[]));
+    assert!(is_extended(none, &[FRAGMENT_LEN, 1]));
+}
+
+#[test]
+fn only_long_results_extend_the_timeout_of_a_read() {
+    assert_only_long_results_extend_a_read(Config::default());
 }
 
 #[test]

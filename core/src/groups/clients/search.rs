@@ -11,8 +11,8 @@ use smalti_base::id::PeerId;
 use smalti_base::text::Name;
 use smalti_base::time::Instant;
 use smalti_consensus::clients::{
-    ClientMessage, ClientTraffic, FollowEnd, MemberSelection, RequestPurpose, SelectionInput,
-    SelectionOutput, Service,
+    ClientMessage, ClientTraffic, FollowEnd, IncompleteResults, MemberSelection, RequestPurpose,
+    SelectionInput, SelectionOutput, Service,
 };
 
 use super::server::{queue, receive};
@@ -59,12 +59,17 @@ struct GatewayLink {
 }
 
 impl GatewayLink {
-    fn incomplete_results(&self) -> usize {
-        self.link.results.iter().map(LinkReceiver::buffered).sum()
+    fn incomplete_results(&self) -> IncompleteResults {
+        let mut lens = self.link.results.iter().map(LinkReceiver::buffered);
+        IncompleteResults {
+            short: lens.next().unwrap_or(0),
+            long: lens.sum(),
+        }
     }
 
     fn incomplete(&self) -> usize {
-        self.link.receiver.buffered() + self.incomplete_results()
+        let IncompleteResults { short, long } = self.incomplete_results();
+        self.link.receiver.buffered() + short + long
     }
 
     /// Writes as many queued messages as both streams accept.
@@ -274,10 +279,9 @@ impl MemberSearch {
     }
 
     /// Returns the number of received bytes of incomplete messages with results.
-    pub(super) fn incomplete_results(&self) -> usize {
-        self.gateway
-            .as_ref()
-            .map_or(0, GatewayLink::incomplete_results)
+    pub(super) fn incomplete_results(&self) -> IncompleteResults {
+        let gateway = self.gateway.as_ref();
+        gateway.map_or_else(IncompleteResults::default, GatewayLink::incomplete_results)
     }
 
     /// Waits for one input of the state machine, and returns it if it is a reply of the gateway.

@@ -28,7 +28,7 @@ pub(super) struct MemberLink {
     pub(super) receiver: LinkReceiver<ClientProtocol>,
     /// The stream for reads, if the member is a gateway.
     pub(super) reads: Option<LinkSender<ClientProtocol>>,
-    /// The streams on which a gateway sends short and long results.
+    /// The streams on which a gateway sends results. The first one has the short results.
     pub(super) results: Vec<LinkReceiver<ClientProtocol>>,
     /// Makes the failure detector probe the member.
     pub(super) watch: Option<PeerWatch>,
@@ -47,14 +47,14 @@ impl MemberLink {
                     Err(_) => return Err(FollowEnd::Lost),
                 },
             };
-            self.results.push(match opened {
+            match opened {
                 GatewayOpened::Reads(stream) => {
                     let (sender, receiver) = stream.split();
                     self.reads = Some(sender);
-                    receiver
+                    self.results.insert(0, receiver);
                 }
-                GatewayOpened::Results(stream) => stream.split().1,
-            });
+                GatewayOpened::Results(stream) => self.results.push(stream.split().1),
+            }
         }
         let missing = FollowEnd::Violation("it has opened no stream for reads");
         self.reads.as_ref().map(drop).ok_or(missing)
