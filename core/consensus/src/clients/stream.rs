@@ -266,7 +266,7 @@ impl ClientStream {
         self.results.push_back(message);
     }
 
-    /// Reports that no watch without a queued, moved or postponed answer has a change up to `version`.
+    /// Reports that only the answered, moved and postponed watches have a change up to `version`.
     pub fn push_progress(&mut self, version: Version) {
         if !self.watches.is_empty() {
             self.results
