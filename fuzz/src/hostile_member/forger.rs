@@ -713,7 +713,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             }
             4..=8 => Message::Append(self.append()),
             9 => Message::AppendReply(self.append_reply()),
-            10 => Message::TimeoutNow { term: self.term() },
+            10 => Message::TimeoutNow {
+                term: self.term(),
+                probations: Vec::new(),
+            },
             11 => Message::Forward {
                 batches: (0..self.script.below(4)).map(|_| self.batch()).collect(),
             },

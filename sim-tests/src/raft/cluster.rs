@@ -466,7 +466,7 @@ impl RaftCluster {
                 is_granted: false,
                 ..
             }) => self.coverage.reach(rare::PRE_VOTE_REFUSED),
-            Message::TimeoutNow { term } => {
+            Message::TimeoutNow { term, .. } => {
                 self.watches[to.0 as usize].transfer_term = Some(*term);
             }
             Message::Fetched { .. } if !self.node(node).seen.leads() => {

@@ -67,7 +67,7 @@ pub(crate) use self::events::*;
 pub(crate) use self::messages::protocol::BATCHES_MAX;
 pub use self::messages::protocol::{
     Append, AppendOutcome, AppendReply, ClockReport, Envelope, EventsReply, ForceReason, Hello,
-    Intent, Merge, Message, Priority, ProbeMessage, RecoveryPromise, ReplicaDigest,
+    Intent, Merge, Message, Priority, Probation, ProbeMessage, RecoveryPromise, ReplicaDigest,
     VersionAnnouncement, Vote, VoteRequest,
 };
 pub(crate) use self::messages::surviving_state::NAMED_MAX;

@@ -267,7 +267,10 @@ mod tests {
             run: Run::default(),
             to: None,
             generation: None,
-            message: Message::TimeoutNow { term: Term(term) },
+            message: Message::TimeoutNow {
+                term: Term(term),
+                probations: Vec::new(),
+            },
         };
         let mut outputs = VecDeque::new();
         let mut disk = DiskWriter::new(true, Index(9));
@@ -283,7 +286,7 @@ mod tests {
             .iter()
             .filter_map(|output| match output {
                 Output::Send(_, envelope) => match envelope.message {
-                    Message::TimeoutNow { term } => Some(term.0),
+                    Message::TimeoutNow { term, .. } => Some(term.0),
                     _ => None,
                 },
                 _ => None,

@@ -253,7 +253,6 @@ impl GroupMember {
         let is_own = envelope.generation == Some(self.generation);
         match outcome {
             HelloOutcome::Ignored => return,
-            HelloOutcome::RolledBack => return raft.on_earlier_run(from),
             HelloOutcome::Accepted {
                 is_new_run,
                 is_rolled_back,
@@ -446,7 +445,9 @@ impl GroupMember {
                 raft.on_heartbeat_reply(now, from, term, round);
             }
             Message::TimeoutNow { .. } if self.applier.is_backlogged(ctx) => {}
-            Message::TimeoutNow { term } => raft.on_timeout_now(ctx, now, from.peer, term),
+            Message::TimeoutNow { term, probations } => {
+                raft.on_timeout_now(ctx, now, from.peer, term, &probations);
+            }
             Message::Quiesce {
                 term,
                 round,

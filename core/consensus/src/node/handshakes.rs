@@ -61,16 +61,24 @@ struct Handshake {
 pub(crate) enum HelloOutcome {
     /// The hello is stale, or cannot be verified yet.
     Ignored,
-    /// The hello names an earlier run, although it was sent after a later one had started.
-    RolledBack,
     Accepted {
         /// Whether the sender has restarted since its last hello.
         is_new_run: bool,
-        /// Whether the sender's store was rolled back while it was disconnected.
+        /// Whether the sender's store was rolled back.
         is_rolled_back: bool,
         /// The sender's previous incarnation, if it has changed.
         replaced: Option<Member>,
     },
+}
+
+/// The order of a hello relative to the hellos that were already received from its sender.
+enum HelloOrder {
+    /// The hello may be older than one that was already received.
+    Stale,
+    /// The hello names an earlier run, although it was sent after a later one had started.
+    RolledBack,
+    /// No later hello is known.
+    Latest,
 }
 
 /// A received hello and the context that is needed to process it.
@@ -337,10 +345,14 @@ impl Handshakes {
             pong: if is_for_this_run { hello.pong } else { 0 },
             is_for_another: envelope.to.is_some_and(|to| to != ours),
         };
-        if let Some(outcome) = self.check_order(now, ctx, &received) {
-            return outcome;
-        }
-        let Some(is_rolled_back) = self.is_rolled_back_since(now, ctx, &received) else {
+        let is_rolled_back = match self.check_order(now, ctx, &received) {
+            HelloOrder::Stale => None,
+            // Liveness: the run is accepted, because it is the sender's current one. The known run
+            // may come from a delayed hello, in which case no new bond would replace it.
+            HelloOrder::RolledBack => Some(true),
+            HelloOrder::Latest => self.is_rolled_back_since(now, ctx, &received),
+        };
+        let Some(is_rolled_back) = is_rolled_back else {
             return HelloOutcome::Ignored;
         };
         let before = ctx.peers.get(&id).and_then(|peer| peer.incarnation);
@@ -364,18 +376,17 @@ impl Handshakes {
         }
     }
 
-    /// Returns the outcome of a hello that is older than one that was already received from the
-    /// peer. A hello from an earlier run of the peer was either delayed, or sent after the peer's
-    /// store was rolled back.
+    /// Compares a hello with those that were already received from the peer. A hello from an
+    /// earlier run of the peer was either delayed, or sent after the peer's store was rolled back.
     fn check_order(
         &mut self,
         now: Instant,
         ctx: &Context,
         received: &ReceivedHello<'_>,
-    ) -> Option<HelloOutcome> {
+    ) -> HelloOrder {
         let id = received.sender.peer;
         let (Some(peer), Some(handshake)) = (ctx.peers.get(&id), self.peers.get_mut(&id)) else {
-            return Some(HelloOutcome::Ignored);
+            return HelloOrder::Stale;
         };
         let is_same = peer.incarnation == Some(received.sender.incarnation);
         if is_same && received.run.is_rolled_back_from(peer.run) {
@@ -383,12 +394,12 @@ impl Handshakes {
             // However, if it acknowledges a hello that this member sent after that restart, it is
             // not a delayed message, and the peer's store was rolled back.
             if received.pong >= handshake.booted_at_ping {
-                return Some(HelloOutcome::RolledBack);
+                return HelloOrder::RolledBack;
             }
             if self.ping < handshake.booted_at_ping {
                 self.announce(now);
             }
-            return Some(HelloOutcome::Ignored);
+            return HelloOrder::Stale;
         }
         if received.is_for_another {
             // The peer knows only an earlier incarnation of this member.
@@ -397,8 +408,9 @@ impl Handshakes {
         let is_late = is_same && received.run == peer.run && received.hello.ping < handshake.ping;
         if is_late {
             handshake.pong = handshake.pong.max(received.pong);
+            return HelloOrder::Stale;
         }
-        is_late.then_some(HelloOutcome::Ignored)
+        HelloOrder::Latest
     }
 
     /// Returns whether the sender's store was rolled back while the sender was disconnected, or

@@ -7,11 +7,13 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::leader::LeaderState;
+use super::probation::InheritedProbations;
 use super::progress::Progress;
 use super::state::{Ballot, Raft, RoleState};
 use crate::context::Context;
 use crate::{
-    LeadershipPreference, Member, Message, Payload, Position, Term, Vote, VoteRequest, WriteId,
+    LeadershipPreference, Member, Message, Payload, Position, Probation, Term, Vote, VoteRequest,
+    WriteId,
 };
 
 impl Raft {
@@ -123,6 +125,7 @@ impl Raft {
             granted: BTreeSet::from([self.me]),
             own_vote: WriteId(0),
             transfer: false,
+            probations: InheritedProbations::default(),
         };
         self.state = RoleState::PreCandidate(ballot);
         self.request_votes(ctx, false);
@@ -143,6 +146,7 @@ impl Raft {
             granted: BTreeSet::from([self.me]),
             own_vote: ctx.disk.latest(),
             transfer,
+            probations: InheritedProbations::default(),
         };
         self.state = RoleState::Candidate(ballot);
         self.reset_election_timer(ctx, now);
@@ -361,6 +365,9 @@ impl Raft {
         self.record_leader();
         self.prune_rolled_back();
         let mut leading = LeaderState::new(now, self.term);
+        if let RoleState::Candidate(ballot) = &mut self.state {
+            leading.probations = std::mem::take(&mut ballot.probations);
+        }
         let last = self.last().index;
         let bonded = ctx.members();
         let bonded: Vec<_> = bonded
@@ -391,6 +398,7 @@ impl Raft {
         now: Instant,
         from: PeerId,
         term: Term,
+        probations: &[Probation],
     ) {
         let is_from_leader = self.leader.is_some_and(|leader| leader.peer == from);
         // A delayed message would depose a leader that has been elected since.
@@ -398,6 +406,9 @@ impl Raft {
             (term == self.term && is_from_leader) || mutant!(self.config, StaleTransferAccepted);
         if is_current && self.is_voter() && !ctx.profile.is_observer() {
             self.start_election(ctx, now, true);
+            if let RoleState::Candidate(ballot) = &mut self.state {
+                ballot.probations = InheritedProbations::new(now, probations);
+            }
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smalti_base::time::Instant;
 
+use super::probation::InheritedProbations;
 use super::progress::Progress;
 use crate::{Hello, Index, Intent, Member, Run, Term};
 
@@ -96,6 +97,7 @@ pub(super) struct LeaderState {
     /// that delay. Only used with fewer than three voters.
     pub(super) held: Option<(Index, Instant)>,
     pub(super) since: Instant,
+    pub(super) probations: InheritedProbations,
     pub(super) backlog: Backlog,
     /// Whether the voters must be reviewed in this turn.
     pub(super) is_review_due: bool,
@@ -129,6 +131,7 @@ impl LeaderState {
             durable: (Index::ZERO, now),
             held: None,
             since: now,
+            probations: InheritedProbations::default(),
             backlog: Backlog::default(),
             is_review_due: true,
             proposal: None,

@@ -19,9 +19,6 @@ use crate::common::is_majority;
 use crate::context::{Context, Liveness};
 use crate::{Intent, LeadershipPreference, Member, Message, Payload};
 
-/// The number of election timeouts for which a member that was demoted must stay caught up before
-/// the voter set grows to include it.
-const PROBATION_TIMEOUTS: u32 = 4;
 /// The time for which a verification lets a member leave. A verification can take longer than a
 /// request to leave waits, in which case the next request succeeds.
 const VERIFIED_FOR: Duration = Duration::from_secs(60);
@@ -416,19 +413,11 @@ impl Raft {
 
     /// Returns the number of demotions of `member` and of earlier nodes with the same name. An
     /// in-memory node gets a new key at each restart, so only its name reveals a crash loop.
-    fn demotions(&self, ctx: &Context, member: &Member) -> u32 {
+    pub(super) fn demotions(&self, ctx: &Context, member: &Member) -> u32 {
         let configuration = self.log.configuration();
         let peers = ctx.names.predecessors(member.peer).chain([member.peer]);
         let counts = peers.map(|peer| configuration.demotions_of(&peer));
         counts.fold(0, u32::saturating_add)
-    }
-
-    /// Returns whether the learner `member` was demoted, and has not stayed caught up for long.
-    fn is_on_probation(&self, ctx: &Context, now: Instant, member: &Member) -> bool {
-        let progress = self.leader_state().and_then(|it| it.progress.get(member));
-        let probation = PROBATION_TIMEOUTS * self.config.election_timeout;
-        let since = progress.and_then(|it| it.caught_up_since);
-        self.demotions(ctx, member) > 0 && since.is_none_or(|it| now.since(it) < probation)
     }
 
     // ---- Members that start, stop or leave ----
@@ -497,21 +486,6 @@ impl Raft {
             self.configuration().voters.len() + 2 <= self.config.max_voters as usize;
         self.is_on_probation(ctx, now, learner)
             && (has_free_seats || self.is_change_ahead(ctx, now))
-    }
-
-    /// Returns whether a learner awaits the end of its probation, and this term has been too short
-    /// for that.
-    ///
-    /// Liveness: each leader starts the probation again. If applications keep opening and closing
-    /// the group, the leadership follows them, and the learner would never vote or become ready.
-    pub(super) fn must_finish_probation(&self, ctx: &Context, now: Instant) -> bool {
-        // The further timeout is for the learner's first reply to this leader.
-        let term_min = (PROBATION_TIMEOUTS + 1) * self.config.election_timeout;
-        let is_waiting = |member: &Member| {
-            !self.configuration().is_voter(member) && self.awaits_probation(ctx, now, member)
-        };
-        self.leader_state()
-            .is_some_and(|it| now.since(it.since) < term_min && it.progress.keys().any(is_waiting))
     }
 
     /// Returns whether a majority of the voters has all retained events. Otherwise, a member that

@@ -27,6 +27,7 @@
 //! These modules go beyond the papers:
 //!
 //! - `rolled_back` tracks voters whose store has lost acknowledged writes.
+//! - `probation` delays the promotion of members that were demoted after a failure.
 //! - `quiescence` suspends the heartbeats of idle groups.
 //! - `backoff` extends the timeouts after repeated elections.
 //!
@@ -43,6 +44,7 @@ mod leader;
 mod log;
 mod log_metadata;
 mod membership;
+mod probation;
 mod progress;
 mod quiescence;
 mod read_index;

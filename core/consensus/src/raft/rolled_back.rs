@@ -54,14 +54,6 @@ impl Raft {
         progress.filter(|it| !it.is_suspect || mutant!(self.config, RolledBackAckCounted))
     }
 
-    /// Makes a leader distrust `member`, which has returned to a run that had ended.
-    pub(crate) fn on_earlier_run(&mut self, member: Member) {
-        if let Some(leading) = self.leader_state_mut() {
-            leading.suspect(member);
-            self.record_rolled_back(member);
-        }
-    }
-
     /// Records that the store of `member` was rolled back.
     pub(crate) fn record_rolled_back(&mut self, member: Member) {
         // No quorum depends on a non-voter.

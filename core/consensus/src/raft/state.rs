@@ -10,6 +10,7 @@ use smalti_base::time::{Duration, Instant};
 use super::backoff::ElectionBackoff;
 use super::leader::LeaderState;
 use super::log::Log;
+use super::probation::InheritedProbations;
 use super::progress::Progress;
 use crate::context::Context;
 use crate::{
@@ -38,6 +39,8 @@ pub(super) struct Ballot {
     /// The write that contains this member's own vote, which counts only once it is durable.
     pub(super) own_vote: WriteId,
     pub(super) transfer: bool,
+    /// The probations that the previous leader has transferred.
+    pub(super) probations: InheritedProbations,
 }
 
 /// The Raft state of the local member in one generation.

@@ -85,9 +85,7 @@ impl Raft {
         let caught_up = used
             .into_iter()
             .filter(|it| it.matched.is_some() && is_fast(it));
-        // A passive leader cannot wait, because it fires no timers.
-        let waits = !ctx.is_passive && self.must_finish_probation(ctx, now);
-        if let Some(target) = best(caught_up).filter(|_| !waits && self.may_transfer(now)) {
+        if let Some(target) = best(caught_up).filter(|_| self.may_transfer(now)) {
             self.start_transfer(ctx, now, target);
         }
         has_successor
@@ -218,7 +216,8 @@ impl Raft {
             || mutant!(self.config, TransferBeforeCaughtUp);
         if has_all && !transfer.is_timeout_now_sent {
             transfer.is_timeout_now_sent = true;
-            ctx.send_to(target, Message::TimeoutNow { term });
+            let probations = self.probations(ctx, now);
+            ctx.send_to(target, Message::TimeoutNow { term, probations });
         }
     }
 

@@ -149,6 +149,7 @@ scripts! {
         a_leader_without_a_quorum_changes_no_voters
         a_member_is_not_ready_before_it_votes
         a_member_on_probation_is_not_ready
+        a_probation_continues_after_a_transfer
         a_probation_ends_while_the_leadership_follows_the_handles
         a_removed_voter_receives_its_removal_only_after_commit
         a_restarted_sole_voter_waits_for_its_learners
@@ -325,6 +326,7 @@ scripts! {
         a_detected_rollback_is_remembered_across_terms
         a_failed_write_stops_the_member
         a_late_acknowledgement_of_an_earlier_run_proves_nothing
+        a_late_hello_does_not_hide_a_rolled_back_run
         a_late_message_of_an_earlier_run_on_a_later_connection
         a_late_message_of_an_earlier_run_proves_nothing
         a_leader_with_a_stuck_disk_resigns

@@ -140,7 +140,7 @@ impl Names {
             }
             Message::Append(append) => self.append(append),
             Message::AppendReply(reply) => acked(*reply),
-            Message::TimeoutNow { term } => format!("{kind} t{term}"),
+            Message::TimeoutNow { term, .. } => format!("{kind} t{term}"),
             Message::Forward { batches } => {
                 let batches: Vec<_> = batches
                     .iter()

@@ -227,5 +227,6 @@ impl ElectionRules {
 
 /// Returns whether the leader of the member's current term is transferring its leadership.
 fn is_transfer(source: MessageSource, message: &Message, view: &MemberView) -> bool {
-    *message == Message::TimeoutNow { term: view.term } && view.leader == Some(source.member)
+    matches!(message, Message::TimeoutNow { term, .. } if *term == view.term)
+        && view.leader == Some(source.member)
 }

@@ -132,6 +132,9 @@ pub enum Message {
     TimeoutNow {
         /// The leader's term. The message is ignored in any other term.
         term: Term,
+        /// The demoted learners that are caught up. The next leader continues their probations.
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
+        probations: Vec<Probation>,
     },
     /// Forwards commands of the sender or of its clients to the leader.
     Forward {
@@ -387,7 +390,7 @@ impl Message {
             Self::Vote(Vote { term, seen, .. }) => Some(*term.max(seen)),
             Self::Append(append) => Some(append.term),
             Self::AppendReply(reply) => Some(reply.term),
-            Self::TimeoutNow { term }
+            Self::TimeoutNow { term, .. }
             | Self::NotLeader { term, .. }
             | Self::Heartbeat { term, .. }
             | Self::HeartbeatReply { term, .. }
@@ -544,6 +547,15 @@ pub struct Hello {
     /// Whether the sender's application does not use the group. Other members are preferred as
     /// voters and as the leader.
     pub is_standby: bool,
+}
+
+/// The probation of a learner that was demoted after a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Probation {
+    /// The learner.
+    pub member: Member,
+    /// The time for which the learner must still stay caught up, which may be zero.
+    pub remaining: Duration,
 }
 
 /// The arguments of a `RequestVote` (Ongaro and Ousterhout 2014, figure 2).
