@@ -2,24 +2,37 @@
 
 use smalti_consensus::testing::Majorities;
 use smalti_consensus::{
-    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection, Storage,
+    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection, Role,
+    Storage, Term,
 };
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::time::SimTime;
 
-use super::cluster::{RaftCluster, RaftContext};
+use super::cluster::{POLL_INTERVAL, RaftCluster, RaftContext};
 use super::{excuses, peers};
 
 /// The number of election timeouts for which a cause explains failures after it has ended.
 const ELECTIONS: u32 = 2;
+
+/// Returns the greatest factor by which the elections up to `term` can extend the timeouts, if they
+/// can. The first term needs no election, and the next two elections cause no backoff.
+const fn backoff_factor(term: Term) -> Option<u32> {
+    match term.0 {
+        ..4 => None,
+        4 => Some(2),
+        _ => Some(4),
+    }
+}
 
 /// The events of a run that can make requests fail.
 #[derive(Default)]
 pub(super) struct FailureCauses {
     /// The latest time at which a fault was in effect.
     fault_at: SimTime,
+    /// The latest time at which the election backoff may have left the group without a leader.
+    backoff_at: Option<SimTime>,
     /// The number of starts of all nodes.
     starts: u32,
     /// Whether an operator has requested a recovery.
@@ -48,7 +61,26 @@ impl RaftCluster {
         });
         if is_faulty {
             self.causes.record_fault(ctx.now());
+        } else if self.is_backing_off(ctx) {
+            // The next observation may follow the election.
+            self.causes.backoff_at = Some(ctx.now() + POLL_INTERVAL);
         }
+    }
+
+    /// Returns whether no node leads, and the election backoff since the last disturbance can
+    /// explain that.
+    fn is_backing_off(&self, ctx: &RaftContext) -> bool {
+        let live = self.live(ctx);
+        let seen = || live.iter().map(|node| &self.node(*node).seen);
+        let factor = seen().map(|it| it.term).max().and_then(backoff_factor);
+        let until = |factor| self.disturbed_at() + self.setup.backoff_time(factor) * ELECTIONS;
+        seen().all(|it| it.role != Role::Leader)
+            && factor.is_some_and(|factor| ctx.now() <= until(factor))
+    }
+
+    /// Returns the latest time of a fault or of an operator's action.
+    fn disturbed_at(&self) -> SimTime {
+        self.causes.fault_at.max(self.clients.administered_at)
     }
 
     /// Checks that the outcome of a write is a success, or has a cause.
@@ -124,11 +156,12 @@ impl RaftCluster {
         self.coverage.reach(excuses::REQUEST_DISTURBED);
     }
 
-    /// Returns whether a fault or an operator's action has occurred since just before `called`.
+    /// Returns whether a fault or an operator's action has occurred since just before `called`, or
+    /// the elections after it have backed off until then.
     fn was_disturbed(&mut self, called: SimTime, ctx: &mut RaftContext) -> bool {
         self.observe_causes(ctx);
-        let disturbed_at = self.causes.fault_at.max(self.clients.administered_at);
-        called <= disturbed_at + self.setup.election_time() * ELECTIONS
+        called <= self.disturbed_at() + self.setup.election_time() * ELECTIONS
+            || self.causes.backoff_at.is_some_and(|at| called <= at)
     }
 
     /// Returns whether the node was asked to stop, or its disk has failed.

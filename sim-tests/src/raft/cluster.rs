@@ -106,13 +106,24 @@ pub(super) struct RaftSetup {
 impl RaftSetup {
     /// Returns the longest time for which a member waits before it starts an election.
     pub(super) fn election_time(&self) -> Duration {
+        self.election_time_with(self.config.election_timeout_jitter)
+    }
+
+    /// Returns the longest time for which a member waits if its backoff multiplies the timeouts by
+    /// `factor`. The jitter is then at least one election timeout.
+    pub(super) fn backoff_time(&self, factor: u32) -> Duration {
+        let config = &self.config;
+        let jitter = config.election_timeout_jitter.max(config.election_timeout);
+        self.election_time_with(jitter) * factor
+    }
+
+    fn election_time_with(&self, jitter: Duration) -> Duration {
         let factors = self.preferences.iter().map(|preference| match preference {
             LeadershipPreference::Reluctant { factor } => *factor,
             LeadershipPreference::Normal | LeadershipPreference::Observer => 1,
             _ => unreachable!("the test must handle the new variant"),
         });
-        let timeout = self.config.election_timeout + self.config.election_timeout_jitter;
-        timeout * factors.max().unwrap_or(1)
+        (self.config.election_timeout + jitter) * factors.max().unwrap_or(1)
     }
 
     pub(super) fn replication_limits(&self) -> ReplicationLimits {

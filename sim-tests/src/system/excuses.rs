@@ -54,6 +54,13 @@ pub(super) const LOST_COPIES: Excuse = Excuse {
     limit_ppm: 420_000,
 };
 
+pub(super) const STRANDED_READER: Excuse = Excuse {
+    name: "the operator restarted a reader without a quorum",
+    basis: "assumption 4, and a recovery requires a proof",
+    out_of: None,
+    limit_ppm: 10_000,
+};
+
 pub(super) const FEW_COPIES: Excuse = Excuse {
     name: "a new group may have lost its copies",
     basis: "assumption 4",
@@ -89,6 +96,7 @@ pub(super) const ALL: &[Excuse] = &[
     LOSSY_GATEWAY,
     WRONG_CLOCK,
     LOST_COPIES,
+    STRANDED_READER,
     FEW_COPIES,
     NO_BOOTSTRAP_PEER,
     UNAUDITED_FILES,

@@ -17,6 +17,7 @@ use smalti_sim::{
 };
 
 use super::dynamic::Stage;
+use super::excuses::STRANDED_READER;
 use super::run::{SystemRun, host_index, server_index};
 use super::setup::{SystemSetup, pick};
 use super::workloads::{Feature, MACHINE};
@@ -297,6 +298,24 @@ pub(super) async fn run_operator(
                 }
             }
         }
+    }
+}
+
+/// Returns whether a group on this node reports that it has lost its quorum.
+pub(super) fn lacks_quorum(network: &Network) -> bool {
+    let mut groups = network.metrics().read().groups.into_iter();
+    groups.any(|group| matches!(group.unavailable, Some(Unavailable::QuorumLost(_))))
+}
+
+/// Restarts the reader if it cannot prove that its generation has ended, as the book instructs.
+pub(super) async fn restart_stranded_reader(run: &SystemRun, control: &Control) -> Infallible {
+    loop {
+        let is_stranded = || run.reader_lacks_quorum.take() && run.contract().may_strand_reader();
+        control.wait_until(is_stranded).await;
+        reached(STRANDED_READER.name);
+        let readers = control.deployment(super::READERS);
+        readers.kill(READER);
+        readers.start(READER);
     }
 }
 

@@ -174,6 +174,8 @@ pub(super) struct Contract {
     losses: u32,
     is_loss_permitted: bool,
     may_need_operator: bool,
+    /// Whether a server was removed after a majority of the in-memory copies had been lost.
+    has_lost_successor: bool,
     /// Whether a majority of the voters may have been damaged or lost at the same time.
     was_majority_damaged: bool,
     /// Whether the groups may have five voters, which four remaining servers do not reduce.
@@ -219,6 +221,15 @@ impl Contract {
     /// Returns whether the faults are among those after which the book requires an operator.
     pub(super) const fn may_need_operator(&self) -> bool {
         self.may_need_operator
+    }
+
+    /// Returns whether a reader that still lacks a quorum may have missed the servers that
+    /// restarted under the names of its voters. It then has no proof, and requires an operator.
+    pub(super) fn may_strand_reader(&self) -> bool {
+        // The reader first gets time for a proof, but the operator acts while the faults still
+        // excuse its failed reads.
+        let is_over = |at| at + OUTAGE_MAX / 2 < self.now;
+        self.has_lost_successor && self.latest_fault().is_some_and(is_over)
     }
 
     /// Returns whether damage may have stopped a group, although no loss is permitted yet.
@@ -624,6 +635,7 @@ impl Contract {
             if server.is_running || current.iter().any(|probed| probed.host == *host) {
                 return true;
             }
+            self.has_lost_successor |= !self.is_durable && self.losses > 0;
             // An in-memory voter leaves its group when it shuts down.
             if server.stopped_cleanly && !self.is_durable {
                 return false;
