@@ -14,6 +14,11 @@ use super::{Expiration, TicketClass, TicketVersionTag, TicketVersionTags};
 /// The minimum interval between two requests for a peer's tickets of one class, even if they change
 /// more often.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The maximum backoff for requesting the tickets of a peer that has not responded. It equals that
+/// of a group's dials, so that tickets do not delay the return of a member.
+const UNREACHABLE_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The maximum backoff for requesting the tickets of a peer that has withheld them.
+const WITHHELD_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long the decisions on a peer are retained while the peer is not in the catalog.
 const ABSENT_PEER_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of tracked peers that are not in the catalog. The oldest is evicted first.
@@ -206,7 +211,6 @@ impl ClassTickets {
 /// documentation](super).
 pub struct Machine {
     rng: ChaCha8Rng,
-    backoff: Backoff,
     /// The monotonic time and the value of the last wall clock reading.
     wall: (Instant, WallTime),
     gates: BTreeMap<GateId, Gate>,
@@ -222,16 +226,10 @@ pub struct Machine {
 
 impl Machine {
     /// Creates a state machine without gates.
-    ///
-    /// # Panics
-    /// Never panics, because the backoff parameters are valid constants.
     #[must_use]
     pub fn new(rng: ChaCha8Rng) -> Self {
-        let first = Duration::from_secs(1);
-        let max = Duration::from_secs(30);
         Self {
             rng,
-            backoff: Backoff::new(first, max, 0.5).expect("1 s is below 30 s"),
             wall: (Instant::ZERO, WallTime::default()),
             gates: BTreeMap::new(),
             holders: BTreeMap::new(),
@@ -452,7 +450,13 @@ impl Machine {
             known.fetch_at = now + FETCH_INTERVAL_MIN;
         } else {
             known.failures = known.failures.saturating_add(1);
-            known.fetch_at = now + self.backoff.delay(known.failures, &mut self.rng);
+            let max = match tickets {
+                Some(_) => WITHHELD_BACKOFF_MAX,
+                None => UNREACHABLE_BACKOFF_MAX,
+            };
+            let backoff =
+                Backoff::new(FETCH_INTERVAL_MIN, max, 0.5).expect("the minimum is the lowest");
+            known.fetch_at = now + backoff.delay(known.failures, &mut self.rng);
         }
         if let Some(tickets) = tickets {
             // A peer that withholds its tickets from this node may present them later. For an empty

@@ -293,13 +293,18 @@ fn unresponsive_holder_is_retried_with_backoff_and_stays_undecided() {
         tickets: None,
     };
     let mut times = 0;
+    let mut requested_at = 0;
     for second in 1..=600 {
         let requests = case.requests();
         times += requests;
+        if requests > 0 {
+            requested_at = second;
+        }
+        assert!(second - requested_at <= 5, "a return would go unnoticed");
         (0..requests).for_each(|_| case.input(no_response()));
         case.advance_to(second);
     }
-    assert!((20..60).contains(&times), "{times} requests in ten minutes");
+    assert!(times < 200, "{times} requests in ten minutes");
     assert_eq!(case.decided(), []);
     // A peer that changes its tickets constantly receives one request per second.
     let mut case = TicketFixture::new();
