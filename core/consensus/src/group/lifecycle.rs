@@ -93,7 +93,7 @@ impl Lifecycle {
         if std::mem::replace(&mut node.ctx.profile.intent, intent) != intent {
             node.handshakes.announce(now);
             if let Some(member) = stage.active_mut() {
-                member.raft_mut().on_intent_changed();
+                member.raft_mut().on_intent_changed(intent);
             }
         }
     }
@@ -145,7 +145,9 @@ impl Lifecycle {
                 it.raft().is_voter() && it.raft().configuration().voters.len() == 1
             };
             let last_copy = member.filter(is_sole_voter).filter(|_| is_durable);
-            let is_alone = |it| self.reconnect_by.is_none() && !has_replacement(ctx, it);
+            let is_alone = |it| {
+                self.reconnect_by.is_none() && !has_replacement(ctx, it) && !awaits_replies(ctx, it)
+            };
             if now >= deadline || last_copy.is_some_and(is_alone) {
                 self.leave_by = None;
                 node.ctx.event(Event::LeaveRefused(match last_copy {
@@ -222,6 +224,13 @@ fn may_shut_down(ctx: &Context, member: &GroupMember) -> bool {
         _ => raft.configuration().is_quorum(is_present) && has_replacement(ctx, member),
     };
     !waits || raft.is_cleared(ctx, Intent::Stopping)
+}
+
+/// Returns whether a reader may have become a writer before this member began to leave. The hello
+/// that announces the change precedes the reader's next reply.
+fn awaits_replies(ctx: &Context, member: &GroupMember) -> bool {
+    let mut others = ctx.members();
+    others.any(|(other, peer)| is_available(peer) && member.raft().awaits_reply_to_leave(&other))
 }
 
 /// Returns whether a connected peer keeps running and could take over this member's vote.

@@ -104,6 +104,8 @@ pub(super) struct LeaderState {
     /// The next voter set and a heartbeat round. The leader proposes the set only after a majority
     /// of the set, including all new voters, has replied to that round.
     pub(super) proposal: Option<(BTreeSet<Member>, u64)>,
+    /// The first round after this member began to leave as the only voter, or zero.
+    pub(super) leave_round: u64,
     /// The members to which `Message::Cleared` was sent since the last heartbeat.
     pub(super) notified: BTreeSet<(Member, Intent)>,
     /// The failed voters that an operator wants to remove.
@@ -135,6 +137,7 @@ impl LeaderState {
             backlog: Backlog::default(),
             is_review_due: true,
             proposal: None,
+            leave_round: 0,
             notified: BTreeSet::new(),
             removed: BTreeSet::new(),
             unverified: BTreeSet::new(),

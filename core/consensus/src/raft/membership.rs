@@ -393,7 +393,7 @@ impl Raft {
         self.intent_of(ctx, member).stays() && !self.is_known_observer(ctx, member)
     }
 
-    fn intent_of(&self, ctx: &Context, member: &Member) -> Intent {
+    pub(super) fn intent_of(&self, ctx: &Context, member: &Member) -> Intent {
         if *member == self.me {
             return ctx.profile.intent;
         }
@@ -405,7 +405,7 @@ impl Raft {
     }
 
     /// Returns whether `member` has announced that it does not want to vote.
-    fn is_known_observer(&self, ctx: &Context, member: &Member) -> bool {
+    pub(super) fn is_known_observer(&self, ctx: &Context, member: &Member) -> bool {
         let preference = ctx.peer(member).map(|it| it.preference);
         (*member == self.me && ctx.profile.is_observer())
             || preference == Some(LeadershipPreference::Observer)
@@ -573,9 +573,24 @@ impl Raft {
     }
 
     /// Handles a change of this member's intent.
-    pub(crate) fn on_intent_changed(&mut self) {
+    pub(crate) fn on_intent_changed(&mut self, intent: Intent) {
         self.cleared = None;
         self.review_soon();
+        let is_sole_voter = self.configuration().voters.len() == 1;
+        if let Some(leading) = self.leader_state_mut()
+            && intent == Intent::Leaving
+            && is_sole_voter
+        {
+            leading.leave_round = leading.next_round();
+        }
+    }
+
+    /// Returns whether this leader has begun to leave, and `member` has not replied since.
+    pub(crate) fn awaits_reply_to_leave(&self, member: &Member) -> bool {
+        self.leader_state().is_some_and(|leading| {
+            let progress = leading.progress.get(member);
+            progress.is_some_and(|it| it.round < leading.leave_round)
+        })
     }
 
     /// Handles the leader's notification that this member may proceed with `intent`.

@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 use super::leader::LeadershipTransfer;
 use super::state::{Raft, RoleState};
 use crate::context::Context;
-use crate::{DiskLevel, LeadershipPreference, Member, Message, TransferError};
+use crate::{DiskLevel, Intent, LeadershipPreference, Member, Message, TransferError};
 
 /// The number of election timeouts between a failed transfer and the next one.
 const TRANSFER_PAUSE: u32 = 2;
@@ -156,8 +156,19 @@ impl Raft {
         let would_return = (self.is_disk_full(ctx, voter) && !self.is_disk_full(ctx, &self.me))
             || (is_standby(ctx, voter) && !ctx.profile.is_standby && self.is_voter());
         self.is_reachable(ctx, now, voter)
-            && self.is_willing(ctx, voter)
+            && (self.is_willing(ctx, voter) || self.must_lead(ctx, voter))
             && (!would_return || !self.is_willing(ctx, &self.me))
+    }
+
+    /// Returns whether `voter` is the only voter and is leaving, while this leader stays.
+    ///
+    /// Liveness: no leader can release the last voter, which therefore decides by itself.
+    fn must_lead(&self, ctx: &Context, voter: &Member) -> bool {
+        self.is_stable()
+            && self.configuration().voters.len() == 1
+            && self.intent_of(ctx, voter) == Intent::Leaving
+            && !self.is_known_observer(ctx, voter)
+            && ctx.profile.intent.stays()
     }
 
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {

@@ -155,6 +155,7 @@ scripts! {
         a_restarted_sole_voter_waits_for_its_learners
         a_rolling_restart_keeps_the_voters
         a_sole_durable_voter_keeps_its_vote_at_shutdown
+        a_sole_voter_asks_its_readers_before_it_refuses_to_leave
         a_sole_voter_may_forget_a_joint_configuration
         a_stale_incarnation_does_not_remove_its_successor
         a_successor_by_name_replaces_a_voter
@@ -180,6 +181,7 @@ scripts! {
         recovery_does_not_wait_for_a_departed_member
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
+        the_last_voter_leaves_before_it_has_led
         the_target_voters_reply_before_they_are_proposed
         three_become_five
         three_with_an_unreachable_voter_stay_three
