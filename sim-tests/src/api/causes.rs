@@ -109,12 +109,16 @@ impl Journal {
         let is_early = call
             .handle
             .is_some_and(|it| self.handle(it).online > call.period.from);
+        let is_confirmed = match &call.result {
+            CallResult::Failed(failure) => failure.message.contains("replica to catch up"),
+            result => *result == CallResult::Succeeded,
+        };
         Some(match call.method {
             _ if self.command_of(call).is_some() => ADMIN_TIMEOUT + FAILOVER,
             Method::OpenOnline | Method::Acquire | Method::Watch => return None,
             Method::Open | Method::Read if is_client => timeout,
-            // A member that is not online yet may first have to catch up.
-            Method::Read if is_early && call.result == CallResult::Succeeded => {
+            // A confirmed read waits until the replica has caught up.
+            Method::Read if is_confirmed && (is_early || self.is_disturbed(call.period)) => {
                 timeout + Duration::from_secs(2)
             }
             // This is the query timeout.
@@ -244,11 +248,19 @@ impl Journal {
         // A strong read does not wait for the creation of the group, or for catching up.
         let is_early = matches!(call.method, Method::Read | Method::Watch)
             && handle.is_some_and(|it| it.role != HandleRole::Client && it.online > period.from);
+        // The command timeout includes the time in which a new member downloads the state.
+        let is_downloading = self.map.has_large_values
+            && handle.is_some_and(|it| {
+                it.role != HandleRole::Client
+                    && it.online > period.until
+                    && it.period.from.until(period.until).length() < CATCH_UP
+            });
         let races = call.method == Method::Transfer && self.changes_members(period);
         let created_by = MDNS_CREATION + 2 * self.propagation();
         let is_searching = self.setup.uses_mdns && period.until.time < created_by;
         if has_ended
             || is_early
+            || is_downloading
             || is_searching
             || races
             || lacks_writer
