@@ -635,6 +635,18 @@ impl Control {
         self.0.lock().recorded.iter().skip(skip).cloned().collect()
     }
 
+    /// Returns the nodes on which tasks are waiting for a [slow CPU](Self::slow_node).
+    ///
+    /// The tasks that are waiting when the speed is restored still run late, so a checker must
+    /// expect late timers until a node is no longer listed.
+    #[must_use]
+    pub fn busy_nodes(&self) -> Vec<NodeIndex> {
+        let state = self.0.lock();
+        let hosts = (0..).map(NodeIndex).zip(&state.hosts);
+        let busy = hosts.filter(|(_, host)| host.cpu.has_queued_polls(state.now));
+        busy.map(|(node, _)| node).collect()
+    }
+
     /// Returns whether the host has started and has not crashed since.
     #[must_use]
     pub fn is_up(&self, host: &str) -> bool {

@@ -22,6 +22,10 @@ impl SimCpu {
         !self.cost.is_zero()
     }
 
+    pub(super) fn has_queued_polls(&self, now: SimTime) -> bool {
+        self.busy_until > now
+    }
+
     /// Queues a poll and returns the time at which it completes.
     pub(super) fn enqueue(&mut self, now: SimTime) -> SimTime {
         self.busy_until = self.busy_until.max(now) + self.cost;

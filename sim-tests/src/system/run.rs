@@ -293,6 +293,9 @@ impl SystemRun {
                 contract.record_fault(&event.fault);
                 faults += 1;
             }
+            for host in control.busy_nodes() {
+                contract.record_busy(host);
+            }
             let last_listed = NodeIndex(self.setup.replicas as u32 - 1);
             let is_removed =
                 self.setup.lists_servers && current.iter().all(|it| it.host != last_listed);

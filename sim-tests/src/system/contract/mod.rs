@@ -158,7 +158,7 @@ pub(super) struct Contract {
     /// The hosts whose CPU is slow, including the reader.
     slow_hosts: BTreeSet<NodeIndex>,
     paused_hosts: BTreeSet<NodeIndex>,
-    /// The latest time at which each host stopped being paused or slow.
+    /// The latest time at which each host stopped being paused, slow or busy.
     unstalled_at: BTreeMap<NodeIndex, Duration>,
     /// Whether the nodes produce rare outcomes deliberately, such as the loss of a lease.
     is_buggified: bool,
@@ -354,6 +354,11 @@ impl Contract {
         } else if hosts.remove(&host) {
             self.unstalled_at.insert(host, self.now);
         }
+    }
+
+    /// Records that tasks of `host` still wait for its CPU, whose speed may have been restored.
+    pub(super) fn record_busy(&mut self, host: NodeIndex) {
+        self.unstalled_at.insert(host, self.now);
     }
 
     fn record_path(&mut self, ends: [NodeIndex; 2], links: &LinkFaults) {
