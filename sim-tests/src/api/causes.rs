@@ -252,7 +252,7 @@ impl Journal {
         let is_downloading = self.map.has_large_values
             && handle.is_some_and(|it| {
                 it.role != HandleRole::Client
-                    && it.online > period.until
+                    && it.online > period.from
                     && it.period.from.until(period.until).length() < CATCH_UP
             });
         let races = call.method == Method::Transfer && self.changes_members(period);
