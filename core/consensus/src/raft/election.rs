@@ -406,8 +406,12 @@ impl Raft {
             (term == self.term && is_from_leader) || mutant!(self.config, StaleTransferAccepted);
         if is_current && self.is_voter() && !ctx.profile.is_observer() {
             self.start_election(ctx, now, true);
-            if let RoleState::Candidate(ballot) = &mut self.state {
-                ballot.probations = InheritedProbations::new(now, probations);
+            let inherited = InheritedProbations::new(now, probations);
+            match &mut self.state {
+                RoleState::Candidate(ballot) => ballot.probations = inherited,
+                // A sole voter can win immediately.
+                RoleState::Leader(leading) => leading.probations = inherited,
+                _ => {}
             }
         }
     }

@@ -104,7 +104,7 @@ pub(super) struct LeaderState {
     /// The next voter set and a heartbeat round. The leader proposes the set only after a majority
     /// of the set, including all new voters, has replied to that round.
     pub(super) proposal: Option<(BTreeSet<Member>, u64)>,
-    /// The first round after this member began to leave as the only voter, or zero.
+    /// The first round after this member began to leave as the only voter, or that of the term.
     pub(super) leave_round: u64,
     /// The members to which `Message::Cleared` was sent since the last heartbeat.
     pub(super) notified: BTreeSet<(Member, Intent)>,
@@ -137,7 +137,7 @@ impl LeaderState {
             backlog: Backlog::default(),
             is_review_due: true,
             proposal: None,
-            leave_round: 0,
+            leave_round: 1,
             notified: BTreeSet::new(),
             removed: BTreeSet::new(),
             unverified: BTreeSet::new(),
@@ -193,6 +193,7 @@ impl LeaderState {
 
     /// Restarts the replication to a member that has [joined](Self::joined) in a new run.
     pub(super) fn reconnected(&mut self, member: Member, last: Index) {
+        self.probations.remove(&member);
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.reconnected(last);
         }
@@ -200,6 +201,7 @@ impl LeaderState {
 
     /// Handles the end of a member's bond or incarnation.
     pub(super) fn lost(&mut self, member: Member, last: Index) {
+        self.probations.remove(&member);
         if let Some(progress) = self.progress.get_mut(&member) {
             progress.reconnected(last);
             progress.caught_up_since = None;

@@ -585,9 +585,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether this leader has begun to leave, and `member` has not replied since.
+    /// Returns whether `member` has not replied since this member began both to lead and to leave.
     pub(crate) fn awaits_reply_to_leave(&self, member: &Member) -> bool {
-        self.leader_state().is_some_and(|leading| {
+        self.leader_state().is_none_or(|leading| {
             let progress = leading.progress.get(member);
             progress.is_some_and(|it| it.round < leading.leave_round)
         })

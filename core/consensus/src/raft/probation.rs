@@ -26,6 +26,11 @@ impl InheritedProbations {
         let end = |it: &Probation| (it.member, now + it.remaining.min(TIME_MAX));
         Self(probations.iter().map(end).collect())
     }
+
+    /// Starts the probation of `member` again, because the member has failed.
+    pub(super) fn remove(&mut self, member: &Member) {
+        self.0.remove(member);
+    }
 }
 
 impl Raft {
@@ -39,8 +44,20 @@ impl Raft {
         let members = ctx.members().map(|(member, _)| member);
         let demoted =
             members.filter(|it| !self.configuration().is_voter(it) && self.demotions(ctx, it) > 0);
+        // Liveness: a term can end before a distant learner has replied to its leader.
+        let inherited = |member| {
+            let leading = self.leader_state()?;
+            let is_new = now.since(leading.since) < self.config.election_timeout;
+            leading
+                .probations
+                .0
+                .get(&member)
+                .copied()
+                .filter(|_| is_new)
+        };
         let probation = |member| {
-            let remaining = self.probation_end(&member)?.since(now);
+            let end = self.probation_end(&member).or_else(|| inherited(member))?;
+            let remaining = end.since(now);
             Some(Probation { member, remaining })
         };
         demoted.filter_map(probation).collect()

@@ -150,7 +150,9 @@ scripts! {
         a_member_is_not_ready_before_it_votes
         a_member_on_probation_is_not_ready
         a_probation_continues_after_a_transfer
+        a_probation_continues_after_two_quick_transfers
         a_probation_ends_while_the_leadership_follows_the_handles
+        a_probation_restarts_after_a_transfer_and_a_crash
         a_removed_voter_receives_its_removal_only_after_commit
         a_restarted_sole_voter_waits_for_its_learners
         a_rolling_restart_keeps_the_voters
@@ -181,6 +183,7 @@ scripts! {
         recovery_does_not_wait_for_a_departed_member
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
+        the_last_durable_voter_leads_before_it_refuses_to_leave
         the_last_voter_leaves_before_it_has_led
         the_target_voters_reply_before_they_are_proposed
         three_become_five
