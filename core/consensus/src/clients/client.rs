@@ -500,9 +500,8 @@ impl ClientMachine {
                     return;
                 };
                 result.push(part);
-                let is_long = result.len > FRAGMENT_LEN;
-                if let Some(read) = self.reads.get_mut(&id).filter(|_| is_long) {
-                    read.progress_at = now;
+                if result.len > FRAGMENT_LEN {
+                    self.record_transfer(now);
                 }
             }
             // Safety: later progress can overtake the changes. If the gateway then failed, the
@@ -648,8 +647,14 @@ impl ClientMachine {
     /// must be called again.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let reads = (!self.reads.is_empty()).then_some(self.check_at);
+        let reads = self.read_timeout();
         self.session.poll_timeout().into_iter().chain(reads).min()
+    }
+
+    /// Returns when [`poll_reads`](Self::poll_reads) must be called again.
+    #[must_use]
+    pub fn read_timeout(&self) -> Option<Instant> {
+        (!self.reads.is_empty()).then_some(self.check_at)
     }
 
     /// Returns the next outcome, and the first call that it covers.

@@ -389,6 +389,7 @@ fn assert_only_long_results_extend_a_read(config: Config) {
     let is_extended = |incomplete, part_lens: &[usize]| {
         let (mut client, _) = served(&config);
         client.read(NOW, 0, ReadMode::Strong, bytes::Bytes::new());
+        client.read(NOW, 1, ReadMode::Strong, bytes::Bytes::new());
         client.record_incomplete(midway, incomplete);
         for len in part_lens {
             client.receive(midway, GatewayMessage::Part(0, vec![0; *len].into()));

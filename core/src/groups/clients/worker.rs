@@ -383,6 +383,7 @@ impl ClientWorker {
         }
         let deadlines = [
             self.machine.poll_timeout().filter(|_| !is_draining),
+            self.machine.read_timeout(),
             self.calls.poll_timeout(),
         ];
         deadlines.into_iter().flatten().min()
