@@ -249,7 +249,10 @@ impl Journal {
         let is_early = matches!(call.method, Method::Read | Method::Watch)
             && handle.is_some_and(|it| it.role != HandleRole::Client && it.online > period.from);
         // The command timeout includes the time in which a new member downloads the state.
+        let timeout = self.setup.nodes[self.process(call.process).node].command_timeout();
         let is_downloading = self.map.has_large_values
+            && matches!(call.method, Method::Write | Method::Removal)
+            && period.length() >= timeout
             && handle.is_some_and(|it| {
                 it.role != HandleRole::Client
                     && it.online > period.from
