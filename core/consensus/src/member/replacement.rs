@@ -301,7 +301,8 @@ impl Replacement {
             ReplacementStage::Persist(point, snapshot, replica)
                 if may_replace_snapshot(&node.ctx, node.events.tracker(), point)
                     && can_store(&node.ctx, &snapshot)
-                    && SnapshotTurn::of(&node.ctx).permits(snapshot.manifest.position.index) =>
+                    && SnapshotTurn::of(&node.ctx)
+                        .permits(TurnRequest::local(snapshot.manifest.position.index)) =>
             {
                 let mut member = self.enter(now, node, &snapshot, *replica);
                 let result = member.record_events(node);

@@ -18,7 +18,7 @@ use crate::snapshots::{
 };
 use crate::{
     Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Intent, Job, LIMIT_MIN, Manifest,
-    Member, Payload, Position, Retention, Snapshot, StopReason,
+    Member, Payload, Position, Retention, Snapshot, StopReason, TurnRequest,
 };
 
 impl GroupMember {
@@ -413,7 +413,8 @@ impl GroupMember {
                 let events = node.events.tracker_mut();
                 let synced = synced.or_else(|| has_events.then(|| events.request_sync()));
                 if synced.is_some_and(|point| may_replace_snapshot(&node.ctx, events, point))
-                    && SnapshotTurn::of(&node.ctx).permits(downloaded.position().index)
+                    && SnapshotTurn::of(&node.ctx)
+                        .permits(TurnRequest::local(downloaded.position().index))
                 {
                     self.install(now, node, *downloaded);
                 } else {

@@ -6,7 +6,7 @@
 use smalti_base::mutant;
 
 use crate::context::Context;
-use crate::{DiskLimits, Index, Snapshot};
+use crate::{DiskLimits, Snapshot, TurnRequest};
 
 /// The snapshots that a member may write now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,8 +16,9 @@ pub(crate) enum SnapshotTurn {
     Unneeded,
     /// No snapshot.
     Awaited,
-    /// The snapshot at this index.
-    Granted(Index),
+    /// This snapshot. The turn of a download does not cover its installation, because another group
+    /// may be encoding a snapshot.
+    Granted(TurnRequest),
 }
 
 impl SnapshotTurn {
@@ -36,8 +37,8 @@ impl SnapshotTurn {
         }
     }
 
-    pub(crate) fn permits(self, index: Index) -> bool {
-        self == Self::Unneeded || self == Self::Granted(index)
+    pub(crate) fn permits(self, request: TurnRequest) -> bool {
+        self == Self::Unneeded || self == Self::Granted(request)
     }
 }
 

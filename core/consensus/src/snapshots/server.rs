@@ -30,7 +30,9 @@ use crate::events::{EventTracker, SyncPoint};
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Frozen, Replica};
-use crate::{DiskLevel, Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary};
+use crate::{
+    DiskLevel, Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary, TurnRequest,
+};
 
 /// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
 const READS_PER_PEER_MAX: usize = 192;
@@ -292,7 +294,8 @@ impl SnapshotServer {
             .or(encoding.filter(|_| can_publish));
         let turn = SnapshotTurn::of(ctx);
         turn != SnapshotTurn::Unneeded
-            && encoding.is_some_and(|index| !can_publish || !turn.permits(index))
+            && encoding
+                .is_some_and(|index| !can_publish || !turn.permits(TurnRequest::local(index)))
     }
 
     /// Makes the current state a snapshot point if that should free space that the node or a peer

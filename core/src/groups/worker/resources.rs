@@ -86,7 +86,7 @@ impl NodeResources {
         NodeLimits {
             disk,
             cache_bytes: self.cache_share.get(),
-            turn: holders.find_map(|(of, request)| (of == group).then_some(request.index)),
+            turn: holders.find_map(|(of, request)| (of == group).then_some(request)),
         }
     }
 

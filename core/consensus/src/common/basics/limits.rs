@@ -127,7 +127,7 @@ pub struct NodeLimits {
     pub cache_bytes: u64,
     /// The [snapshot](crate::Status::saving) of this group that is the next one on the node. If
     /// space is low, all other snapshots with its [source](SnapshotSource) wait.
-    pub turn: Option<Index>,
+    pub turn: Option<TurnRequest>,
 }
 
 impl Default for NodeLimits {

@@ -33,7 +33,7 @@ use super::serve::REPLY_BYTES;
 use crate::context::Context;
 use crate::{
     Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
-    Snapshot, SnapshotSource, StorageError, Term, TurnRequest,
+    Snapshot, StorageError, Term, TurnRequest,
 };
 
 /// The initial parameters of a catch-up.
@@ -334,9 +334,7 @@ impl CatchUp {
 
     /// See [`Status::saving`](crate::Status::saving).
     pub(crate) fn saving(&self) -> Option<TurnRequest> {
-        let index = self.transfer.saving()?;
-        let source = SnapshotSource::Download;
-        Some(TurnRequest { index, source })
+        self.transfer.saving()
     }
 
     /// Returns the size in bytes of the latest snapshot, if it has not fitted.

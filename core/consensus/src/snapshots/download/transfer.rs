@@ -11,7 +11,7 @@ use super::sources::{FetchTarget, Pick, Sources};
 use crate::snapshots::room::DownloadRoom;
 use crate::{
     CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DiskLevel, Generation, Index, Manifest, Position,
-    Snapshot, StorageError, chunk_digest,
+    Snapshot, SnapshotSource, StorageError, TurnRequest, chunk_digest,
 };
 
 /// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
@@ -101,14 +101,16 @@ impl SnapshotDownload {
     }
 
     /// See [`Status::saving`](crate::Status::saving).
-    pub(super) fn saving(&self) -> Option<Index> {
-        Some(self.stored()?.position.index)
+    pub(super) fn saving(&self) -> Option<TurnRequest> {
+        let index = self.stored()?.position.index;
+        let source = SnapshotSource::Download;
+        Some(TurnRequest { index, source })
     }
 
     /// Returns whether the download waits for its turn. It retains its chunks in the meantime.
     pub(super) fn is_paused(&self) -> bool {
         self.saving()
-            .is_some_and(|index| !self.room.turn.permits(index))
+            .is_some_and(|request| !self.room.turn.permits(request))
     }
 
     /// Abandons the selected snapshot unless it fits. `received` is the size in bytes of the chunks

@@ -112,7 +112,7 @@ impl Interpreter {
                 let machine = self.cluster.machine(node).ok_or("the node is down")?;
                 let mut limits = NodeLimits::default();
                 limits.disk.is_awaited = true;
-                let saving = machine.status().saving.map(|it| it.index);
+                let saving = machine.status().saving;
                 limits.turn = saving.filter(|_| *what == "turn");
                 if *what == "none" {
                     limits.disk.free = 0;
