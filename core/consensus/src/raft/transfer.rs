@@ -160,7 +160,7 @@ impl Raft {
             && (!would_return || !self.is_willing(ctx, &self.me))
     }
 
-    /// Returns whether `voter` is the only voter and is leaving, while this leader stays.
+    /// Returns whether `voter` is the only voter and is leaving.
     ///
     /// Liveness: no leader can release the last voter, which therefore decides by itself.
     fn must_lead(&self, ctx: &Context, voter: &Member) -> bool {
@@ -168,7 +168,6 @@ impl Raft {
             && self.configuration().voters.len() == 1
             && self.intent_of(ctx, voter) == Intent::Leaving
             && !self.is_known_observer(ctx, voter)
-            && ctx.profile.intent.stays()
     }
 
     fn successors(&self, ctx: &Context, now: Instant) -> impl Iterator<Item = Successor> {

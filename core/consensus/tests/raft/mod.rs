@@ -184,6 +184,7 @@ scripts! {
         the_last_durable_copy_cannot_leave
         the_last_member_ends_the_group
         the_last_durable_voter_leads_before_it_refuses_to_leave
+        the_last_voter_and_its_predecessor_leave_together
         the_last_voter_leaves_before_it_has_led
         the_target_voters_reply_before_they_are_proposed
         three_become_five
