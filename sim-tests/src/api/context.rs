@@ -254,16 +254,35 @@ impl Journal {
         // The members must not depend on a guest.
         let matters =
             |fault: &&FaultRecord| !self.setup.is_guest(fault.node) || self.admitted.is_some();
-        let faults = self.faults.iter().filter(matters).map(|fault| {
-            let has_restarted = matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash);
-            let is_cold = has_restarted && self.setup.is_diskless && fault.node == 0;
-            fault.period.extended(if is_cold {
-                BOOTSTRAP_WAIT
-            } else {
-                Duration::ZERO
-            })
-        });
-        faults.map(|period| period.extended(FAILOVER))
+        let faults = self.faults.iter().filter(matters);
+        faults.map(|fault| fault.period.extended(self.creation_delay(fault) + FAILOVER))
+    }
+
+    /// Returns the time after `fault` in which the bootstrap peer permits no creation of the group.
+    fn creation_delay(&self, fault: &FaultRecord) -> Duration {
+        let has_restarted = matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash);
+        if !has_restarted || fault.node != 0 {
+            return Duration::ZERO;
+        }
+        // A peer that stops immediately after its first start has not stored its table yet.
+        let lacks_table = self.setup.is_diskless || fault.period.from.time < self.propagation();
+        let misses_leave = |it: &HandleRecord| {
+            let end = self.end_of_member(it);
+            let down = fault.period.extended(self.propagation());
+            it.role != HandleRole::Client
+                && it.online < end
+                && self.process(it.process).node != fault.node
+                && down.contains(end.until(end))
+                && !self.has_writer(end.until(end))
+        };
+        let has_stale_table = !self.setup.is_diskless && !self.setup.is_durable;
+        if has_stale_table && self.handles.iter().any(misses_leave) {
+            REGISTRATION_TTL
+        } else if lacks_table {
+            BOOTSTRAP_WAIT
+        } else {
+            Duration::ZERO
+        }
     }
 
     pub(super) fn is_disturbed(&self, period: Period) -> bool {
