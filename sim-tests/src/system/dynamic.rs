@@ -166,6 +166,21 @@ impl DynamicGroups {
         self.reports.borrow_mut().insert(host, report.collect());
     }
 
+    /// Returns whether a node with these `groups` is unready only because its startup waits for
+    /// groups of which nothing is required.
+    pub(super) fn awaits_uncovered_group(&self, groups: &[GroupMetrics]) -> bool {
+        let is_excused = |it: &GroupMetrics| {
+            // These reasons affect readiness only during the startup.
+            let lacks_leader = matches!(
+                it.unavailable,
+                Some(Unavailable::Forming(_) | Unavailable::NoLeader | Unavailable::QuorumLost(_))
+            );
+            lacks_leader && self.stage(&it.name) == Some(Stage::Abandoned)
+        };
+        let mut blocking = groups.iter().filter(|it| it.blocks_readiness).peekable();
+        blocking.peek().is_some() && blocking.all(is_excused)
+    }
+
     pub(super) fn forget_report(&self, host: NodeIndex) {
         self.reports.borrow_mut().remove(&host);
     }

@@ -262,6 +262,8 @@ impl SystemRun {
             {
                 let metrics = network.metrics().read();
                 self.dynamic.report(host, &metrics.groups);
+                let is_waiting = self.dynamic.awaits_uncovered_group(&metrics.groups);
+                self.contract().set_awaits_uncovered_group(host, is_waiting);
                 if metrics.peers > 0 {
                     self.contract().record_peer(host);
                 }

@@ -86,6 +86,9 @@ struct Server {
     replaced_at: Option<Duration>,
     /// Whether the process has ever reported a peer.
     has_found_peer: bool,
+    /// Whether the process is unready only because its startup waits for a group that the contract
+    /// does not cover.
+    awaits_uncovered_group: bool,
     /// Whether the process has begun to shut down.
     is_stopping: bool,
     is_paused: bool,
@@ -322,12 +325,14 @@ impl Contract {
     }
 
     /// Records an acknowledged write. Requests reach only ready servers, so no other server counts.
+    ///
+    /// A node that has opened no group at its start is still starting when it opens one later. An
+    /// uncovered group can thus keep all servers unready, and their exchanges count meanwhile.
     pub(super) fn record_progress(&mut self, group: &'static str, host: NodeIndex) {
-        let is_ready = self
-            .servers
-            .get(&host)
-            .is_some_and(|server| server.is_ready);
-        if let Some(latest) = self.progress.get_mut(group).filter(|_| is_ready) {
+        let is_exchange = self.exchanges.contains(group);
+        let counts = |it: &Server| it.is_ready || (is_exchange && it.awaits_uncovered_group);
+        let is_counted = self.servers.get(&host).is_some_and(counts);
+        if let Some(latest) = self.progress.get_mut(group).filter(|_| is_counted) {
             *latest = self.now;
             if !self.lossy_paths.is_empty() && self.excused_at < self.now {
                 reached(LOSSY_PATH_TOLERATED);
@@ -434,6 +439,13 @@ impl Contract {
         server.is_running = true;
         server.replaced_at = is_replacement.then_some(self.now);
         server.has_found_peer = false;
+        server.awaits_uncovered_group = false;
+    }
+
+    pub(super) fn set_awaits_uncovered_group(&mut self, host: NodeIndex, is_waiting: bool) {
+        if let Some(server) = self.servers.get_mut(&host) {
+            server.awaits_uncovered_group = is_waiting;
+        }
     }
 
     pub(super) fn record_peer(&mut self, host: NodeIndex) {
@@ -1085,6 +1097,30 @@ mod tests {
         assert!(servers.wait(11).is_err());
         assert_eq!(servers.excuse(0, Dependency::Group), None);
         assert_eq!(servers.excuse(2, Dependency::Group), Some(NO_MAJORITY));
+    }
+
+    #[test]
+    fn an_exchange_is_progress_while_an_uncovered_group_keeps_the_server_unready() {
+        for case @ (is_exchange, is_waiting, is_progress) in [
+            (true, true, true),
+            (true, false, false),
+            (false, true, false),
+        ] {
+            let mut servers = Servers::new(3, true);
+            if is_exchange {
+                servers.contract.require_exchange("work");
+            } else {
+                servers.contract.require_progress("work");
+            }
+            let host = NodeIndex(0);
+            servers.probes[0].is_ready = false;
+            let contract = &mut servers.contract;
+            contract.set_awaits_uncovered_group(host, is_waiting);
+            servers.wait(10).unwrap();
+            servers.contract.record_progress("work", host);
+            assert_eq!(servers.wait(10).is_ok(), is_progress, "{case:?}");
+            assert!(servers.wait(1).is_err(), "{case:?}");
+        }
     }
 
     #[test]

@@ -125,7 +125,7 @@ impl StreamWorkload {
             let mut reported = BTreeMap::<PeerId, u64>::new();
             let mut arrivals = Arrivals::default();
             // Only a consumer of a history can be replaced without a gap.
-            while !self.has_history || run.roll(200) > 0 {
+            while !self.has_history || run.roll(200) > 0 || self.must_reuse_consumer() {
                 // The report of a gap must be handled before the following message, even if the
                 // task has exhausted its cooperative budget.
                 let (sample, meta) = select! {
@@ -151,6 +151,13 @@ impl StreamWorkload {
             }
             start = Start::After(consumer.position());
         }
+    }
+
+    /// Returns whether a consumer of the whole history must stay, so that it can catch up. Each
+    /// successor would request the backlog again, behind the copies that are in flight for its
+    /// predecessors. On a slow network, it would be replaced before its first message arrives.
+    fn must_reuse_consumer(&self) -> bool {
+        phase() > Phase::Faults && self.run.contract().is_degraded()
     }
 
     /// Consumes random topics with one consumer after another. Each consumer must receive only its
