@@ -264,8 +264,9 @@ impl Journal {
         if !has_restarted || fault.node != 0 {
             return Duration::ZERO;
         }
-        // A peer that stops immediately after its first start has not stored its table yet.
-        let lacks_table = self.setup.is_diskless || fault.period.from.time < self.propagation();
+        // A peer stores its table only once a node has used it.
+        let was_used = self.handles.iter().any(|it| it.online < fault.period.from);
+        let lacks_table = self.setup.is_diskless || !was_used;
         let misses_leave = |it: &HandleRecord| {
             let end = self.end_of_member(it);
             let down = fault.period.extended(self.propagation());
