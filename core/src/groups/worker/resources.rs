@@ -100,11 +100,15 @@ impl NodeResources {
             }
         });
         self.saving.send_if_modified(|saving| {
+            let entry = needs.saving.map(|request| (group, request));
+            // Liveness: a snapshot retains its position in the queue. `is_cramped` can change with
+            // each write of another group, so the snapshot that frees the space could starve.
+            if entry.is_some_and(|it| saving.0.contains(&it)) {
+                return false;
+            }
             let before = saving.holders();
             saving.0.retain(|(other, _)| *other != group);
-            saving
-                .0
-                .extend(needs.saving.map(|request| (group, request)));
+            saving.0.extend(entry);
             saving.holders() != before
         });
     }
@@ -202,9 +206,39 @@ fn fair_share(budget: u64, mut demands: Vec<u64>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{NodeResources, fair_share};
+    use smalti_base::id::GroupId;
+    use smalti_consensus::{Index, SnapshotSource, TurnRequest};
+
+    use super::{NodeResources, SnapshotNeeds, fair_share};
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_snapshot_retains_its_turn_while_the_free_space_changes() {
+        let resources = NodeResources::new(None, MIB);
+        let first = GroupId::named("first");
+        let second = GroupId::named("second");
+        let needs = |index| SnapshotNeeds {
+            saving: Some(TurnRequest {
+                index: Index(index),
+                source: SnapshotSource::Local,
+            }),
+            is_cramped: false,
+        };
+        let turns = || [first, second].map(|group| resources.limits(group, true).turn);
+        resources.set_snapshots(first, needs(1));
+        resources.set_snapshots(second, needs(2));
+        for is_cramped in [true, false] {
+            let mut changed = needs(1);
+            changed.is_cramped = is_cramped;
+            resources.set_snapshots(first, changed);
+            assert_eq!(turns(), [needs(1).saving, None]);
+        }
+
+        // The group's next snapshot waits for those of the other groups.
+        resources.set_snapshots(first, needs(3));
+        assert_eq!(turns(), [None, needs(2).saving]);
+    }
 
     #[test]
     fn the_demand_covers_the_log_and_the_history() {
