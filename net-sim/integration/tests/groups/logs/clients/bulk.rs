@@ -1,7 +1,7 @@
 //! Clients that transfer much data over a slow path.
 
 use futures_util::future::{join, join_all, try_join_all};
-use smalti_core::collections::{Map, MapWriter};
+use smalti_core::collections::{Map, MapWriter, Watch};
 use smalti_core::leases::Leases;
 use smalti_core::logs::Log;
 use smalti_core::primitives::Bytes;
@@ -32,7 +32,10 @@ fn limit_bandwidth(cluster: &LogCluster, members: &[&str]) {
 /// Opens the map on the three members, and waits until all of them vote.
 async fn open_blobs(cluster: &LogCluster) -> [MapWriter<u32, Bytes>; 3] {
     let open = async |node| {
-        let map = Blobs::builder(&node, MAP).online_writer().await.unwrap();
+        let map = Blobs::builder(&node, MAP)
+            .online_writer()
+            .await
+            .expect("the map should open");
         until(|| map.status().voters.len() == 3).await;
         map
     };
@@ -187,7 +190,7 @@ pub(in super::super) fn a_short_change_does_not_wait_for_long_ones() {
             let changed = watch.lock().await.next().await.unwrap().unwrap();
             assert_eq!(changed.version, written.version);
         };
-        let changes = join_all(long.iter_mut().map(|watch| watch.next()));
+        let changes = join_all(long.iter_mut().map(Watch::next));
         for changed in assert_not_delayed(cluster, changes, short).await {
             assert_eq!(changed.unwrap()?.changes.len(), 1);
         }
@@ -204,7 +207,7 @@ pub(in super::super) fn a_change_that_waits_for_a_stream_survives_a_failover() {
         let client = Blobs::builder(&node, MAP).client().await?;
         let since = maps[0].insert(100, blob(1)).await?.version;
         let mut watches = Vec::from_iter((0..12).map(|key| client.watch_key(key, since)));
-        let changes = join_all(watches.iter_mut().map(|watch| watch.next()));
+        let changes = join_all(watches.iter_mut().map(Watch::next));
         let fail_over = async {
             for key in 0..12 {
                 maps[0].insert(key, blob(600_000)).await.unwrap();
