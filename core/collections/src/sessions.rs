@@ -148,6 +148,11 @@ impl SessionKeeper {
         self.current.is_some() && (now.monotonic >= self.renew_at || now.has_reached(self.deadline))
     }
 
+    /// Returns whether less than a third of the TTL remains, because a renewal is late.
+    pub(crate) fn is_ending(&self, now: Instant) -> bool {
+        now + self.ttl / 3 > self.deadline.monotonic
+    }
+
     pub(crate) fn may_update(&self, now: Instant) -> bool {
         now >= self.retry_at
     }

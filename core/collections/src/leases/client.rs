@@ -183,6 +183,9 @@ impl Client {
     pub fn observe(&mut self, now: Moment, granted: impl Fn(SessionId, ClaimId) -> Option<u64>) {
         if self.has_lapsed(now) {
             self.lose_leases();
+        } else if self.session.is_ending(now.monotonic) {
+            // Liveness: a new lease could be lost before its first renewal, for example if the
+            // request has waited for the group's creation. The grant waits for that renewal.
         } else if let Some(session) = self.session.current {
             // A lagging replica cannot report a grant that has already ended. A grant ends only if
             // this client releases it, or after the deadline of the last renewal that has found it

@@ -388,6 +388,20 @@ fn deliberate_bugs_are_detected() {
 }
 
 #[test]
+fn a_lease_is_granted_only_with_time_for_a_renewal() {
+    for (delay, is_granted) in [(TTL / 2, true), (TTL * 9 / 10, false)] {
+        let mut it = Cluster::new(None);
+        it.request(0, 0, 0, 1);
+        let command = it.command(0).unwrap();
+        it.advance(delay);
+        let reply = it.apply(command);
+        it.clients[0].completed(it.now, Ok((it.generation, reply)));
+        assert_eq!(token(&it.events(0)).is_some(), is_granted);
+        assert_eq!(token(&it.run(0)).is_some(), !is_granted);
+    }
+}
+
+#[test]
 fn a_waiter_queues_again_after_its_session_has_expired() {
     let mut it = Cluster::new(None);
     it.lock(0, 0).unwrap();
