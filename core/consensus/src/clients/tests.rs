@@ -385,9 +385,10 @@ fn heartbeats_that_overtake_a_result_do_not_end_the_use_of_a_gateway() {
 }
 
 fn assert_only_long_results_extend_a_read(config: Config) {
+    let config = &{ config };
     let midway = NOW + Duration::from_secs(20);
     let is_extended = |incomplete, part_lens: &[usize]| {
-        let (mut client, _) = served(&config);
+        let (mut client, _) = served(config);
         client.read(NOW, 0, ReadMode::Strong, bytes::Bytes::new());
         client.read(NOW, 1, ReadMode::Strong, bytes::Bytes::new());
         client.record_incomplete(midway, incomplete);
