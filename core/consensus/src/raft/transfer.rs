@@ -162,7 +162,7 @@ impl Raft {
 
     /// Returns whether `voter` is the only voter and is leaving.
     ///
-    /// Liveness: no leader can release the last voter, which therefore decides by itself.
+    /// Liveness: the last voter cannot be removed, and only a leader may end or keep the group.
     fn must_lead(&self, ctx: &Context, voter: &Member) -> bool {
         self.is_stable()
             && self.configuration().voters.len() == 1
