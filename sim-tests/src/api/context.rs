@@ -267,13 +267,16 @@ impl Journal {
         // A peer stores its table only once a node has used it.
         let was_used = self.handles.iter().any(|it| it.online < fault.period.from);
         let lacks_table = self.setup.is_diskless || !was_used;
+        // A node repeats its leave message once it has reconnected, unless it stops first.
         let misses_leave = |it: &HandleRecord| {
             let end = self.end_of_member(it);
             let down = fault.period.extended(self.propagation());
+            let stopped = self.process(it.process).stopped;
             it.role != HandleRole::Client
                 && it.online < end
                 && self.process(it.process).node != fault.node
                 && down.contains(end.until(end))
+                && down.extended(FAILOVER).contains(stopped.until(stopped))
                 && !self.has_writer(end.until(end))
         };
         let has_stale_table = !self.setup.is_diskless && !self.setup.is_durable;

@@ -145,6 +145,8 @@ impl Bootstrap {
             name: name.map(|name| Digest::of("smalti node name", &[name.as_bytes()])),
             uptime: now.since(self.started),
             by_name: self.is_by_name(),
+            groups: self.groups.keys().copied().collect(),
+            sequence: self.sequence,
         };
         self.send(peer, hello);
         for group in self.groups.keys().copied().collect::<Vec<_>>() {
@@ -233,10 +235,12 @@ impl Bootstrap {
     }
 
     fn turn(&mut self, now: Instant) {
-        // A node that neither uses groups nor is a bootstrap peer needs no links.
+        // A node that has never used a group and is not a bootstrap peer needs no links. After its
+        // last group, a node keeps them, because a registrar may have missed its leave message.
+        let has_used_groups = !self.groups.is_empty() || self.sequence > 0;
         let has_peers_to_serve = self.registrar.has_remote_clients()
             || (!self.config.list.is_empty() && self.is_listed());
-        let is_active = has_peers_to_serve || !self.groups.is_empty() || !self.knows_list;
+        let is_active = has_peers_to_serve || has_used_groups || !self.knows_list;
         if is_active {
             self.peers.update(now);
             self.registrar.store_last_ids(self.peers.last_ids());
@@ -289,8 +293,6 @@ impl Bootstrap {
             for peer in self.peers.connected().collect::<Vec<_>>() {
                 self.send(peer, ToRegistrar::Leave(group, self.sequence));
             }
-            // The node may no longer need its links.
-            self.is_dirty = true;
         }
     }
 

@@ -16,6 +16,9 @@ use crate::{Claim, Deletions, Generation, Storage};
 /// The number of rows at which a part of the table is full. Each group counts as several rows.
 pub(super) const PART_ROWS_MAX: usize = 64;
 
+/// The maximum number of groups of one client.
+pub(super) const GROUPS_PER_CLIENT_MAX: usize = 4_096;
+
 /// The maximum number of members that an obstacle names.
 pub(super) const NAMED_MAX: usize = 8;
 
@@ -48,6 +51,11 @@ pub(super) enum ToRegistrar {
         uptime: Duration,
         /// Whether the client's bootstrap list contains a DNS name.
         by_name: bool,
+        /// The groups of the client. It has left all others, possibly while it had no link.
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, GROUPS_PER_CLIENT_MAX>")]
+        groups: Vec<GroupId>,
+        /// The [sequence](Statement::sequence) of the client's last statement or leave message.
+        sequence: u64,
     },
     Ping,
     /// Requests the whole table.

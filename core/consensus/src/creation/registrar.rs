@@ -8,16 +8,14 @@ use smalti_base::time::{Duration, Instant};
 
 use super::io::{Config, Output};
 use super::messages::{
-    Export, LastIds, Obstacle, PART_ROWS_MAX, RegistrarReply, RegistrarStage, RegistrarStatus, Row,
-    Statement, StoredTable, ToClient, ToRegistrar, View,
+    Export, GROUPS_PER_CLIENT_MAX, LastIds, Obstacle, PART_ROWS_MAX, RegistrarReply,
+    RegistrarStage, RegistrarStatus, Row, Statement, StoredTable, ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 use crate::{Claim, Deletions};
 
-/// The maximum number of groups of one client.
-const GROUPS_PER_CLIENT_MAX: usize = 4_096;
 /// The maximum number of groups in the table, and the maximum number of rows.
 const TABLE_MAX: usize = 65_536;
 /// The number of deleted groups that a sweep retains, for the members that were down during a
@@ -157,10 +155,13 @@ impl Registrar {
             name,
             uptime,
             by_name,
+            groups,
+            sequence,
         } = request
         {
             self.is_listed_by_name |= by_name;
-            return self.open(now, peer, incarnation, name, uptime);
+            self.open(now, peer, incarnation, name, uptime);
+            return self.leave_others(now, peer, &BTreeSet::from_iter(groups), sequence);
         }
         let Some(session) = self.sessions.get_mut(&peer) else {
             return;
@@ -173,17 +174,40 @@ impl Registrar {
             ToRegistrar::State(group, statement) => self.state(now, peer, group, *statement),
             ToRegistrar::Leave(group, sequence) => {
                 session.groups.remove(&group);
-                let entry = self.table.get_mut(&group);
-                // Clear the row but retain it until it expires. Otherwise, a sync could import an
-                // older row of the same node.
-                if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
-                    slot.row.claim = Claim::None;
-                    slot.row.is_attempt = false;
-                    slot.row.sequence = sequence;
-                    slot.last_contact = Some(Moment::new(now, Duration::ZERO));
-                    self.dirty.insert(group);
-                }
+                self.leave(now, peer, group, sequence);
             }
+        }
+    }
+
+    fn leave(&mut self, now: Instant, peer: PeerId, group: GroupId, sequence: u64) {
+        let entry = self.table.get_mut(&group);
+        // Clear the row but retain it until it expires. Otherwise, a sync could import an older row
+        // of the same node.
+        if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
+            slot.row.claim = Claim::None;
+            slot.row.is_attempt = false;
+            slot.row.sequence = sequence;
+            slot.last_contact = Some(Moment::new(now, Duration::ZERO));
+            self.dirty.insert(group);
+        }
+    }
+
+    /// Applies the leave messages up to `sequence` that this registrar has missed. At that point,
+    /// `peer` had only `groups`.
+    fn leave_others(
+        &mut self,
+        now: Instant,
+        peer: PeerId,
+        groups: &BTreeSet<GroupId>,
+        sequence: u64,
+    ) {
+        // Safety: a sync may have imported a later row, with which the node has joined again.
+        let is_earlier = |slot: &TrackedRow| slot.row.sequence < sequence;
+        let left = self.table.iter().filter(|(group, entry)| {
+            !groups.contains(group) && entry.slots.get(&peer).is_some_and(is_earlier)
+        });
+        for group in Vec::from_iter(left.map(|(group, _)| *group)) {
+            self.leave(now, peer, group, sequence);
         }
     }
 

@@ -459,6 +459,26 @@ fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
 }
 
 #[test]
+fn a_peer_that_was_down_learns_of_a_leave() {
+    for leaves in [true, false] {
+        let mut cluster = CreationCluster::new(3, &list(&[0]), None);
+        cluster.nodes[0].config.has_disk = true;
+        cluster.start(&[0, 1, 2]);
+        create(&mut cluster, 1);
+        cluster.crash(0);
+        if leaves {
+            cluster.leave(1);
+        }
+        cluster.run(100.0);
+        cluster.start(&[0]);
+        cluster.run(10.0);
+        cluster.open(2, Claim::Candidate);
+        cluster.run(1.0);
+        assert_eq!(cluster.is_serving(2), leaves);
+    }
+}
+
+#[test]
 fn the_departure_of_a_node_ends_its_in_memory_registration() {
     let mut cluster = CreationCluster::new(3, &list(&[0]), None);
     cluster.start(&[0, 1, 2]);

@@ -34,13 +34,22 @@ fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
         && !mutant!(groups.default_config(), SealedMemberServesEvents)
 }
 
-/// Returns the position at which the subscription starts, and the status that it belongs to.
-async fn resolve(
+/// A subscription whose start this member has accepted.
+pub(super) struct EventSubscription {
+    store: Arc<EventStore>,
+    group: GroupId,
+    start: EventPosition,
+    /// The status of the store to which `start` belongs.
+    started: EventStatus,
+}
+
+/// Determines the position at which a subscription starts.
+pub(super) async fn resolve(
     groups: &Groups,
-    store: &EventStore,
+    store: Arc<EventStore>,
     group: GroupId,
     mut start: EventStart,
-) -> Result<(EventPosition, EventStatus), GatewayRefusal> {
+) -> Result<EventSubscription, GatewayRefusal> {
     // Safety: only the epoch shows that a recovery or a restore has reused the offsets.
     if let EventStart::At(position) = &mut start
         && mutant!(groups.default_config(), EventEpochIgnored)
@@ -49,7 +58,7 @@ async fn resolve(
     }
     // A linearizable read ensures that this member is not merely behind the reader.
     let mut is_confirmed = false;
-    loop {
+    let (start, started) = loop {
         let status = store.status();
         // Each further read from a stalled disk would block another thread.
         let is_stalled = store
@@ -58,15 +67,15 @@ async fn resolve(
             .is_some();
         // A passive member lacks the events after its snapshot.
         let is_absent = status.generation.is_none() || groups.is_passive(group);
-        if is_absent || is_stalled || is_sealed(groups, store, group) {
+        if is_absent || is_stalled || is_sealed(groups, &store, group) {
             return Err(GatewayRefusal::Unavailable);
         }
         match (status.lineage.resolve(start, status.first), start) {
             (Ok(position), EventStart::At(_) | EventStart::Oldest) => {
-                return Ok((position, status));
+                break (position, status);
             }
             (resolved, _) if is_confirmed => {
-                return Ok((resolved.map_err(GatewayRefusal::Invalid)?, status));
+                break (resolved.map_err(GatewayRefusal::Invalid)?, status);
             }
             _ => {}
         }
@@ -75,7 +84,13 @@ async fn resolve(
         if !is_confirmed {
             return Err(GatewayRefusal::Unavailable);
         }
-    }
+    };
+    Ok(EventSubscription {
+        store,
+        group,
+        start,
+        started,
+    })
 }
 
 /// Splits a read into the batches of each reply. A consumer decodes only whole replies, so large
@@ -133,18 +148,17 @@ fn queue_scan(
 /// number of buffered bytes.
 pub(super) async fn send_events(
     groups: &Groups,
-    store: Arc<EventStore>,
-    group: GroupId,
-    start: EventStart,
+    subscription: EventSubscription,
     filter: Option<&KeyFilter>,
     sender: &mut LinkSender<ClientProtocol>,
     charge: impl Fn(usize),
 ) -> Result<GatewayRefusal, LinkError> {
-    sender.flush().await?;
-    let (start, started) = match resolve(groups, &store, group, start).await {
-        Ok(resolved) => resolved,
-        Err(refusal) => return Ok(refusal),
-    };
+    let EventSubscription {
+        store,
+        group,
+        start,
+        started,
+    } = subscription;
     queue(sender, &EventReply::Started(start))?;
     let mut next = start.next;
     let mut is_live = false;
