@@ -349,7 +349,10 @@ impl OutputWorker {
                 Followed::Ended(_, FollowEnd::Differs(offset)) => {
                     return Stopped::SourcesDiffer { offset };
                 }
-                Followed::Ended(_, FollowEnd::Refused(GatewayRefusal::Deleted)) => {
+                // A member that has not accepted the position may belong to another generation.
+                Followed::Ended(_, FollowEnd::Refused(GatewayRefusal::Deleted(_)))
+                    if self.is_subscribed =>
+                {
                     return Stopped::Deleted;
                 }
                 Followed::Ended(peer, end) => match end.position_error() {

@@ -278,9 +278,18 @@ impl Journal {
     /// Returns whether a writer on another node could have taken the data of a leaving member.
     pub(super) fn has_successor(&self, leave: &CallRecord) -> bool {
         let node = self.process(leave.process).node;
+        // A shutdown cancels a leave, but the member was no successor while it was leaving.
+        let was_leaving = |other: usize| {
+            self.calls.iter().any(|it| {
+                it.method == Method::Leave
+                    && self.process(it.process).node == other
+                    && it.period.overlaps(leave.period)
+                    && matches!(&it.result, CallResult::Failed(it) if it.kind == ErrorKind::Stopped)
+            })
+        };
         self.writer_nodes(leave.period)
             .iter()
-            .any(|other| *other != node)
+            .any(|other| *other != node && !was_leaving(*other))
     }
 
     /// Returns whether `call` is a transfer that begins during or shortly after another one.

@@ -78,6 +78,8 @@ pub struct Client {
     in_flight: Option<InFlight>,
     /// Whether the previous update has failed.
     has_failed: bool,
+    /// The number of consecutive replies of the session that have left too little of the TTL.
+    late_replies: u32,
     is_closed: bool,
     events: VecDeque<Event>,
     #[cfg(feature = "testing")]
@@ -106,6 +108,7 @@ impl Client {
             releases: BTreeSet::new(),
             in_flight: None,
             has_failed: false,
+            late_replies: 0,
             is_closed: false,
             events: VecDeque::new(),
             #[cfg(feature = "testing")]
@@ -183,7 +186,7 @@ impl Client {
     pub fn observe(&mut self, now: Moment, granted: impl Fn(SessionId, ClaimId) -> Option<u64>) {
         if self.has_lapsed(now) {
             self.lose_leases();
-        } else if self.session.is_ending(now.monotonic) {
+        } else if self.session.is_ending(now.monotonic) && !self.is_slow() {
             // Liveness: a new lease could be lost before its first renewal, for example if the
             // request has waited for the group's creation. The grant waits for that renewal.
         } else if let Some(session) = self.session.current {
@@ -271,6 +274,21 @@ impl Client {
             sent
         };
         self.session.renewed(start);
+        self.late_replies = if self.session.is_ending(now.monotonic) {
+            self.late_replies.saturating_add(1)
+        } else {
+            0
+        };
+        // Liveness: a node whose renewals always lapse takes no grant, but would retain the key in
+        // the table for as long as it renews. Its requests are queued again behind the others.
+        if self.is_slow() && self.has_lapsed(now) {
+            self.end_session();
+        }
+    }
+
+    /// Returns whether the renewal after a late reply was late too, so that waiting does not help.
+    const fn is_slow(&self) -> bool {
+        self.late_replies > 1
     }
 
     fn failed(&mut self, now: Instant, header: Header, requests: Vec<ClaimId>, failure: Failure) {
@@ -339,6 +357,7 @@ impl Client {
         );
         self.unsent.append(&mut self.waiting);
         self.session.end();
+        self.late_replies = 0;
         self.generation = None;
     }
 

@@ -402,6 +402,22 @@ fn a_lease_is_granted_only_with_time_for_a_renewal() {
 }
 
 #[test]
+fn a_node_with_slow_renewals_does_not_retain_a_key_without_a_grant() {
+    for (delay, is_granted) in [(TTL * 8 / 10, true), (TTL * 11 / 10, false)] {
+        let mut it = Cluster::new(None);
+        it.request(0, 0, 0, 1);
+        for _ in 0..2 {
+            let command = it.command(0).unwrap();
+            it.advance(delay);
+            let reply = it.apply(command);
+            it.clients[0].completed(it.now, Ok((it.generation, reply)));
+        }
+        assert_eq!(token(&it.events(0)).is_some(), is_granted);
+        assert_eq!(it.clients[0].waiting(), None);
+    }
+}
+
+#[test]
 fn a_waiter_queues_again_after_its_session_has_expired() {
     let mut it = Cluster::new(None);
     it.lock(0, 0).unwrap();

@@ -14,7 +14,8 @@ use super::protocol::{
 use super::selection::SelectionInput;
 use crate::replica::{Applied, SessionClient};
 use crate::{
-    CallId, Commands, Config, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner, Term, Version,
+    CallId, Commands, Config, Generation, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner,
+    Term, Version,
 };
 
 /// The minimum interval at which a client reconsiders its gateway. Each client adds up to twice as
@@ -225,6 +226,14 @@ impl ClientMachine {
     #[must_use]
     pub const fn status(&self) -> Option<GatewayStatus> {
         self.status
+    }
+
+    /// Returns whether the client ends if its gateway reports the deletion of `generation`. After a
+    /// split brain, a member that has not served the client yet may belong to another generation.
+    #[must_use]
+    pub fn is_deleted_with(&self, generation: Generation) -> bool {
+        let has_origin = |seen: Version| seen.generation.origin() == generation.origin();
+        self.status.is_some() || self.seen.is_some_and(has_origin)
     }
 
     /// Returns the highest version that this client has seen.

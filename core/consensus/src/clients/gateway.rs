@@ -112,7 +112,7 @@ impl GatewayMachine {
             ClientMessage::Attach {
                 seen: Some(seen), ..
             } if deletions.contains(&seen.generation) && !mutant!(config, ClientMissesDeletion) => {
-                let refused = GatewayMessage::Refused(GatewayRefusal::Deleted);
+                let refused = GatewayMessage::Refused(GatewayRefusal::Deleted(seen.generation));
                 self.messages.push((id, refused));
             }
             ClientMessage::Attach { seen, session } if !client.is_served => {

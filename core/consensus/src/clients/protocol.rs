@@ -195,9 +195,9 @@ pub enum GatewayRefusal {
     /// The start position is not part of the group's current history.
     #[error("the position is not part of the group's history")]
     Invalid(PositionError),
-    /// The generation that the client has last used was deleted.
+    /// This generation was deleted. It is the member's, or the one that the client has last used.
     #[error("the group was deleted")]
-    Deleted,
+    Deleted(Generation),
     /// The member would ignore a part of a command, at which an older member could stop.
     #[error("the member cannot decode the command without loss, and an older member exists")]
     Lossy,

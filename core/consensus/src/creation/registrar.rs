@@ -33,6 +33,22 @@ struct ClientSession {
     started: Moment,
     last_contact: Instant,
     groups: BTreeMap<GroupId, Watch>,
+    opened_with: Memberships,
+}
+
+/// The groups that a client had at one of its [sequence numbers](Statement::sequence).
+#[derive(Debug)]
+struct Memberships {
+    groups: BTreeSet<GroupId>,
+    sequence: u64,
+}
+
+impl Memberships {
+    /// Returns whether the client has left `group` after the statement of `row`.
+    fn has_left(&self, group: GroupId, row: &Row) -> bool {
+        // Safety: a sync can import a later row, with which the client has joined again.
+        row.sequence < self.sequence && !self.groups.contains(&group)
+    }
 }
 
 /// A client's interest in one group.
@@ -160,8 +176,9 @@ impl Registrar {
         } = request
         {
             self.is_listed_by_name |= by_name;
-            self.open(now, peer, incarnation, name, uptime);
-            return self.leave_others(now, peer, &BTreeSet::from_iter(groups), sequence);
+            let groups = BTreeSet::from_iter(groups);
+            let memberships = Memberships { groups, sequence };
+            return self.open(now, peer, incarnation, name, uptime, memberships);
         }
         let Some(session) = self.sessions.get_mut(&peer) else {
             return;
@@ -174,40 +191,17 @@ impl Registrar {
             ToRegistrar::State(group, statement) => self.state(now, peer, group, *statement),
             ToRegistrar::Leave(group, sequence) => {
                 session.groups.remove(&group);
-                self.leave(now, peer, group, sequence);
+                let entry = self.table.get_mut(&group);
+                // Clear the row but retain it until it expires. Otherwise, a sync could import an
+                // older row of the same node.
+                if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
+                    slot.row.claim = Claim::None;
+                    slot.row.is_attempt = false;
+                    slot.row.sequence = sequence;
+                    slot.last_contact = Some(Moment::new(now, Duration::ZERO));
+                    self.dirty.insert(group);
+                }
             }
-        }
-    }
-
-    fn leave(&mut self, now: Instant, peer: PeerId, group: GroupId, sequence: u64) {
-        let entry = self.table.get_mut(&group);
-        // Clear the row but retain it until it expires. Otherwise, a sync could import an older row
-        // of the same node.
-        if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
-            slot.row.claim = Claim::None;
-            slot.row.is_attempt = false;
-            slot.row.sequence = sequence;
-            slot.last_contact = Some(Moment::new(now, Duration::ZERO));
-            self.dirty.insert(group);
-        }
-    }
-
-    /// Applies the leave messages up to `sequence` that this registrar has missed. At that point,
-    /// `peer` had only `groups`.
-    fn leave_others(
-        &mut self,
-        now: Instant,
-        peer: PeerId,
-        groups: &BTreeSet<GroupId>,
-        sequence: u64,
-    ) {
-        // Safety: a sync may have imported a later row, with which the node has joined again.
-        let is_earlier = |slot: &TrackedRow| slot.row.sequence < sequence;
-        let left = self.table.iter().filter(|(group, entry)| {
-            !groups.contains(group) && entry.slots.get(&peer).is_some_and(is_earlier)
-        });
-        for group in Vec::from_iter(left.map(|(group, _)| *group)) {
-            self.leave(now, peer, group, sequence);
         }
     }
 
@@ -218,12 +212,16 @@ impl Registrar {
         incarnation: Incarnation,
         name: Option<Digest>,
         uptime: Duration,
+        memberships: Memberships,
     ) {
         self.close(peer);
-        // A restart ends the attempts and the in-memory memberships of the earlier run.
+        // A restart ends the attempts and the in-memory memberships of the earlier run. This
+        // registrar may also have missed leave messages of the current run.
         for (group, entry) in &mut self.table {
-            let slot = entry.slots.get(&peer);
-            if slot.is_some_and(|slot| slot.row.incarnation != incarnation) {
+            let has_ended = |slot: &TrackedRow| {
+                slot.row.incarnation != incarnation || memberships.has_left(*group, &slot.row)
+            };
+            if entry.slots.get(&peer).is_some_and(has_ended) {
                 entry.slots.remove(&peer);
                 self.dirty.insert(*group);
             }
@@ -234,6 +232,7 @@ impl Registrar {
             started: Moment::new(now, uptime),
             last_contact: now,
             groups: BTreeMap::new(),
+            opened_with: memberships,
         };
         self.sessions.insert(peer, session);
         self.send(peer, ToClient::RegistrarStatus(self.status.clone()));
@@ -483,9 +482,13 @@ impl Registrar {
             }
             _ => false,
         };
+        let has_left = self.sessions.get(&peer).is_some_and(|it| {
+            it.incarnation == row.incarnation && it.opened_with.has_left(group, row)
+        });
         let slot = self.table.get(&group).and_then(|it| it.slots.get(&peer));
         let departed = self.departed.get(&peer);
         has_restarted
+            || has_left
             || departed.is_some_and(|(incarnation, _)| *incarnation == row.incarnation)
             || slot.is_some_and(|it| {
                 it.row.incarnation == row.incarnation && it.row.sequence >= row.sequence

@@ -479,6 +479,23 @@ fn a_peer_that_was_down_learns_of_a_leave() {
 }
 
 #[test]
+fn a_first_sync_imports_no_row_of_a_member_that_has_left() {
+    let mut cluster = CreationCluster::new(5, &list(&[0, 1, 2]), None);
+    cluster.nodes[1].config.has_disk = true;
+    cluster.start(&[0, 1, 2, 3, 4]);
+    cluster.run(1.0);
+    create(&mut cluster, 3);
+    cluster.crash(1);
+    cluster.leave(3);
+    cluster.run(1.0);
+    cluster.start(&[0]);
+    cluster.run(30.0);
+    cluster.start(&[1]);
+    cluster.run(10.0);
+    create(&mut cluster, 4);
+}
+
+#[test]
 fn the_departure_of_a_node_ends_its_in_memory_registration() {
     let mut cluster = CreationCluster::new(3, &list(&[0]), None);
     cluster.start(&[0, 1, 2]);

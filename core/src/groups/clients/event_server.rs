@@ -34,22 +34,13 @@ fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
         && !mutant!(groups.default_config(), SealedMemberServesEvents)
 }
 
-/// A subscription whose start this member has accepted.
-pub(super) struct EventSubscription {
-    store: Arc<EventStore>,
-    group: GroupId,
-    start: EventPosition,
-    /// The status of the store to which `start` belongs.
-    started: EventStatus,
-}
-
-/// Determines the position at which a subscription starts.
-pub(super) async fn resolve(
+/// Returns the position at which the subscription starts, and the status that it belongs to.
+async fn resolve(
     groups: &Groups,
-    store: Arc<EventStore>,
+    store: &EventStore,
     group: GroupId,
     mut start: EventStart,
-) -> Result<EventSubscription, GatewayRefusal> {
+) -> Result<(EventPosition, EventStatus), GatewayRefusal> {
     // Safety: only the epoch shows that a recovery or a restore has reused the offsets.
     if let EventStart::At(position) = &mut start
         && mutant!(groups.default_config(), EventEpochIgnored)
@@ -58,7 +49,7 @@ pub(super) async fn resolve(
     }
     // A linearizable read ensures that this member is not merely behind the reader.
     let mut is_confirmed = false;
-    let (start, started) = loop {
+    loop {
         let status = store.status();
         // Each further read from a stalled disk would block another thread.
         let is_stalled = store
@@ -67,15 +58,15 @@ pub(super) async fn resolve(
             .is_some();
         // A passive member lacks the events after its snapshot.
         let is_absent = status.generation.is_none() || groups.is_passive(group);
-        if is_absent || is_stalled || is_sealed(groups, &store, group) {
+        if is_absent || is_stalled || is_sealed(groups, store, group) {
             return Err(GatewayRefusal::Unavailable);
         }
         match (status.lineage.resolve(start, status.first), start) {
             (Ok(position), EventStart::At(_) | EventStart::Oldest) => {
-                break (position, status);
+                return Ok((position, status));
             }
             (resolved, _) if is_confirmed => {
-                break (resolved.map_err(GatewayRefusal::Invalid)?, status);
+                return Ok((resolved.map_err(GatewayRefusal::Invalid)?, status));
             }
             _ => {}
         }
@@ -84,13 +75,7 @@ pub(super) async fn resolve(
         if !is_confirmed {
             return Err(GatewayRefusal::Unavailable);
         }
-    };
-    Ok(EventSubscription {
-        store,
-        group,
-        start,
-        started,
-    })
+    }
 }
 
 /// Splits a read into the batches of each reply. A consumer decodes only whole replies, so large
@@ -148,17 +133,18 @@ fn queue_scan(
 /// number of buffered bytes.
 pub(super) async fn send_events(
     groups: &Groups,
-    subscription: EventSubscription,
+    store: Arc<EventStore>,
+    group: GroupId,
+    start: EventStart,
     filter: Option<&KeyFilter>,
     sender: &mut LinkSender<ClientProtocol>,
     charge: impl Fn(usize),
 ) -> Result<GatewayRefusal, LinkError> {
-    let EventSubscription {
-        store,
-        group,
-        start,
-        started,
-    } = subscription;
+    sender.flush().await?;
+    let (start, started) = match resolve(groups, &store, group, start).await {
+        Ok(resolved) => resolved,
+        Err(refusal) => return Ok(refusal),
+    };
     queue(sender, &EventReply::Started(start))?;
     let mut next = start.next;
     let mut is_live = false;

@@ -168,14 +168,12 @@ impl GatewayStream {
     }
 
     /// Serves the client until this member cannot continue, and returns the reason. `charge`
-    /// receives the number of buffered bytes, and `on_served` is called whenever the client is told
-    /// this member's generation.
+    /// receives the number of buffered bytes.
     pub(super) async fn run(
         mut self,
         commands: StreamHalves<'_>,
         mut reads: Link<ClientProtocol>,
         charge: impl Fn(usize),
-        mut on_served: impl FnMut(),
     ) -> Result<GatewayRefusal, LinkError> {
         let (sender, receiver) = reads.halves();
         let reads = StreamHalves { sender, receiver };
@@ -249,9 +247,6 @@ impl GatewayStream {
                 count = self.reports.recv_many(&mut reports, MESSAGES_PER_TURN_MAX) => {
                     if count == 0 {
                         return Ok(GatewayRefusal::Unavailable);
-                    }
-                    if reports.iter().any(|it| matches!(it, GatewayMessage::Status(_))) {
-                        on_served();
                     }
                     let now = runtime.now();
                     reports.drain(..).for_each(|report| self.machine.push_report(now, report));

@@ -16,7 +16,7 @@ use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{GroupSession, MemberProof, SessionKind};
 
 use super::ClientProtocol;
-use super::event_server::{resolve, send_events};
+use super::event_server::send_events;
 use super::gateway::{AcceptedClient, GatewayStream, GatewayStreams, StreamHalves, check_health};
 use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
@@ -164,8 +164,8 @@ async fn respond(
             }
         };
         let status = groups.watch_status(group);
-        let mut is_served = false;
-        let mut on_served = || is_served = true;
+        // The status of a deleted member has no generation.
+        let generation = status.as_ref().and_then(|it| it.borrow().generation);
         let serving = async {
             match (
                 &request.service,
@@ -175,15 +175,9 @@ async fn respond(
                 (Service::Events(start, _), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),
-                    end = async {
-                        sender.flush().await?;
-                        let subscription = match resolve(groups, store, group, *start).await {
-                            Ok(subscription) => subscription,
-                            Err(refusal) => return Ok(refusal),
-                        };
-                        on_served();
-                        send_events(groups, subscription, filter.as_ref(), &mut sender, charge).await
-                    } => end,
+                    end = send_events(
+                        groups, store, group, *start, filter.as_ref(), &mut sender, charge,
+                    ) => end,
                 },
                 (Service::Gateway { allows_stale }, _, Some(((member, service), streams))) => {
                     let client = AcceptedClient {
@@ -199,17 +193,19 @@ async fn respond(
                         sender: &mut sender,
                         receiver: &mut receiver,
                     };
-                    stream.run(commands, streams.reads, charge, on_served).await
+                    stream.run(commands, streams.reads, charge).await
                 }
                 _ => Ok(GatewayRefusal::Unavailable),
             }
         };
         let end = while_admitted(gate.as_ref(), &peer, serving).await;
         let refusal = end.unwrap_or(Ok(GatewayRefusal::MissingTicket))?;
-        // The client could not distinguish a deleted group from unreachable members. A client that
-        // this member has not served yet may belong to another generation, which still exists.
-        let refusal = match status.and_then(|it| it.borrow().stopped.clone()) {
-            Some(Stopped::Deleted) if is_served => GatewayRefusal::Deleted,
+        // The client could not distinguish a deleted group from unreachable members.
+        let refusal = match (
+            status.and_then(|it| it.borrow().stopped.clone()),
+            generation,
+        ) {
+            (Some(Stopped::Deleted), Some(generation)) => GatewayRefusal::Deleted(generation),
             _ => refusal,
         };
         match request.service {

@@ -172,11 +172,11 @@ impl ClientTarget {
                 }
             }
             Ok(_)
-            | Err(GatewayRefusal::Damaged | GatewayRefusal::Invalid(_) | GatewayRefusal::Deleted) => {
-                Err(FollowEnd::Violation(
-                    "it has not proved that it is a writer with these keys",
-                ))
-            }
+            | Err(
+                GatewayRefusal::Damaged | GatewayRefusal::Invalid(_) | GatewayRefusal::Deleted(_),
+            ) => Err(FollowEnd::Violation(
+                "it has not proved that it is a writer with these keys",
+            )),
             Err(refusal) => Err(FollowEnd::Refused(refusal)),
         })
     }

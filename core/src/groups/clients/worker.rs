@@ -310,7 +310,11 @@ impl ClientWorker {
             return;
         };
         match message {
-            GatewayMessage::Refused(GatewayRefusal::Deleted) => self.stop_reason = Stopped::Deleted,
+            GatewayMessage::Refused(GatewayRefusal::Deleted(generation))
+                if self.machine.is_deleted_with(generation) =>
+            {
+                self.stop_reason = Stopped::Deleted;
+            }
             GatewayMessage::Refused(refusal) => {
                 let end = FollowEnd::Refused(refusal);
                 self.search.handle(now, SelectionInput::Failed(peer, end));
