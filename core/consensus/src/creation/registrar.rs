@@ -37,7 +37,7 @@ struct ClientSession {
 }
 
 /// The groups that a client had at one of its [sequence numbers](Statement::sequence).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Memberships {
     groups: BTreeSet<GroupId>,
     sequence: u64,
@@ -694,7 +694,14 @@ mod tests {
                 tombstones: Tombstones::default(),
             };
             let mut registrar = start(StoredTable::default());
-            registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+            registrar.open(
+                Instant::ZERO,
+                CLIENT,
+                RUN,
+                None,
+                Duration::ZERO,
+                Memberships::default(),
+            );
             registrar.state(Instant::ZERO, CLIENT, group, statement);
             let is_writer = registrar.sessions[&CLIENT].groups[&group].is_writer;
             assert_eq!(is_writer, attack == "none", "{attack}");
@@ -725,7 +732,14 @@ mod tests {
                 tombstones,
             };
             if registrar.sessions.is_empty() || number.is_multiple_of(GROUPS_PER_CLIENT_MAX) {
-                registrar.open(Instant::ZERO, CLIENT, RUN, None, Duration::ZERO);
+                registrar.open(
+                    Instant::ZERO,
+                    CLIENT,
+                    RUN,
+                    None,
+                    Duration::ZERO,
+                    Memberships::default(),
+                );
             }
             registrar.state(Instant::ZERO, CLIENT, group, statement);
             group
