@@ -1,6 +1,5 @@
 //! The conversions of specific errors to [`Error`].
 
-use smalti_base::error::Classify;
 use smalti_base::{Error, ErrorKind, classify, debug_as_display};
 
 use crate::admin::protocol::OperationError;
@@ -12,12 +11,6 @@ use crate::logs::LogError;
 use crate::runtime::BindError;
 use crate::streams::{EventsLagged, ProducerError, TryRecvError, TrySendError};
 use crate::tickets::InvalidTicket;
-
-impl<V: Send + Sync + 'static> From<Lagged<V>> for Error {
-    fn from(error: Lagged<V>) -> Self {
-        Self::new(ErrorKind::LimitExceeded, error)
-    }
-}
 
 impl From<OperationError> for Error {
     fn from(error: OperationError) -> Self {
@@ -46,7 +39,11 @@ classify! {
         Self::NotRetained { .. } | Self::Missed { .. } => LimitExceeded,
         Self::Damaged { .. } => Io,
         Self::Undecodable { .. } => Incompatible,
-    } applied if |it| it.may_have_applied();
+    } applied if |error| match error {
+        Self::Open(error) => error.may_have_applied(),
+        Self::Command(error) => error.may_have_applied(),
+        _ => false,
+    };
 
     type TryRecvError {
         Self::Empty => Unavailable,
@@ -102,7 +99,38 @@ classify! {
         Self::TimedOut => TimedOut,
         Self::Encode(_) | Self::TooLarge(_) => InvalidInput,
         Self::ShuttingDown => Stopped,
-    } applied if |error| error.may_have_applied();
+    }
+    /// If the result is `false`, the function has not run, so a retry is safe even if the function
+    /// is not idempotent.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// match caller.call(21).await {
+    ///     Ok(reply) => println!("{reply}"),
+    ///     Err(error) if error.may_have_applied() => eprintln!("check before retrying: {error}"),
+    ///     Err(error) => eprintln!("safe to retry: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    applied if |error| match error {
+        Self::Application(_)
+        | Self::TimedOut
+        | Self::Unknown
+        | Self::CallerTicketExpired
+        | Self::HandlerTicketExpired
+        | Self::NoReply
+        | Self::UnencodableReply(_)
+        | Self::Decode(_) => true,
+        Self::Unavailable
+        | Self::Unreachable(_)
+        | Self::Rejected(_)
+        | Self::Busy
+        | Self::Encode(_)
+        | Self::TooLarge(_)
+        | Self::ShuttingDown => false,
+    };
 
     type Stopped { _ => Stopped, }
 
@@ -117,7 +145,35 @@ classify! {
         Self::Stopped { .. } => Stopped,
         Self::Unknown | Self::Discarded { .. } | Self::NotEnoughVoters(_) => Unavailable,
         Self::OutputLost | Self::UnencodableOutput(_) => ResultLost,
-    } applied if |error| error.may_have_applied();
+    }
+    /// This includes a [discarded](Self::Discarded) generation. If the result is `false`, a retry
+    /// is safe.
+    ///
+    /// There is one exception. If an operator or a timeout forces a
+    /// [recovery](crate::groups::GenerationChange) while the unreachable voters are still
+    /// alive, two generations exist. The recovered generation retains the undecided commands in its
+    /// log, so it may apply a command that the original generation has rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
+    /// # ) {
+    /// match counter.execute(5).await {
+    ///     Ok(_) => println!("applied"),
+    ///     Err(error) if error.may_have_applied() => println!("may have been applied: {error}"),
+    ///     Err(error) => println!("not applied: {error}"),
+    /// }
+    /// # }
+    /// ```
+    applied if |error| matches!(
+        error,
+        Self::Unknown
+            | Self::Discarded { .. }
+            | Self::OutputLost
+            | Self::Undecodable(_)
+            | Self::UnencodableOutput(_)
+    );
 
     type QueryError {
         Self::Undecodable(_) | Self::Invalid(_) => Incompatible,
@@ -130,6 +186,8 @@ classify! {
     }
 
     type EventsLagged { _ => LimitExceeded, }
+
+    for<V> type Lagged<V> { _ => LimitExceeded, }
 
     type BackupError {
         Self::NotAMember | Self::HasMessages => FailedPrecondition,
@@ -170,7 +228,25 @@ classify! {
         Self::OutOfBounds(_) | Self::ConditionFailed { .. } => FailedPrecondition,
         Self::IncompatibleKey(_) | Self::Undecodable(_) => Incompatible,
         Self::Unordered | Self::ResultsTooLong => InvalidInput,
-    } applied if |error| error.may_have_applied();
+    }
+    /// A result of `false` also covers generations that were later discarded. The only
+    /// [exception](CommandError::may_have_applied) is a recovery that was forced while the missing
+    /// voters were still alive. The recovered generation may then apply a write that those voters
+    /// have rejected.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::MapWriter;
+    /// # async fn example(prices: MapWriter<String, u64>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// match prices.insert("bread".to_owned(), 310).await {
+    ///     Ok(_) => println!("applied"),
+    ///     Err(error) if error.may_have_applied() => println!("outcome unknown: {error}"),
+    ///     Err(error) => println!("not applied: {error}"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    applied if |error| matches!(error, Self::Command(error) if error.may_have_applied());
 }
 
 debug_as_display! {
@@ -202,6 +278,28 @@ mod tests {
         assert_eq!(command, (ErrorKind::TimedOut, true, false));
         let call = properties(CallError::<u8>::TimedOut);
         assert_eq!(call, (ErrorKind::TimedOut, false, true));
+    }
+
+    #[test]
+    fn specific_errors_answer_like_the_general_one() {
+        macro_rules! check {
+            ($($error:expr => $expected:expr,)*) => {$(
+                let error = $error;
+                let answers = (error.kind(), error.is_retryable(), error.may_have_applied());
+                assert_eq!(answers, $expected, "{error}");
+                assert_eq!(properties(error), answers);
+            )*};
+        }
+        let timed_out = smalti_base::error::uncertain(ErrorKind::TimedOut, "no reply");
+        check! {
+            CommandError::TimedOut(1) => (ErrorKind::TimedOut, true, false),
+            WriteError::<()>::from(CommandError::Unknown) => (ErrorKind::Unavailable, false, true),
+            LogError::from(timed_out) => (ErrorKind::TimedOut, false, true),
+            CallError::<u8>::Busy => (ErrorKind::Busy, true, false),
+            QueryError::Lagging => (ErrorKind::TimedOut, true, false),
+            TrySendError::Full(1) => (ErrorKind::Busy, true, false),
+            Stopped::ShutDown => (ErrorKind::Stopped, false, false),
+        }
     }
 
     #[test]

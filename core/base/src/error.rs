@@ -10,7 +10,9 @@ use crate::value::{DecodeError, EncodeError};
 ///
 /// Most operations return this type. The others return a more specific type, such as `WriteError`
 /// or `CallError`, which contains the rejected value or the application's own error. Those types
-/// convert to `Error` with `?`, and [`downcast_ref`](Self::downcast_ref) returns them again.
+/// also have [`kind`](Self::kind), [`is_retryable`](Self::is_retryable) and
+/// [`may_have_applied`](Self::may_have_applied). They convert to `Error` with `?`, and
+/// [`downcast_ref`](Self::downcast_ref) returns them again.
 ///
 /// `Display` and `Debug` both print the message, so that an error that `main` returns is readable.
 /// The wording may change in any release, so use [`kind`](Self::kind) to make decisions. Two errors
@@ -122,11 +124,7 @@ impl Error {
     /// ```
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
-        let is_temporary = matches!(
-            self.kind,
-            ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TimedOut
-        );
-        is_temporary && !self.may_have_applied
+        is_retryable(self.kind, self.may_have_applied)
     }
 
     /// Returns whether the write, call or command may have taken effect despite the error.
@@ -199,16 +197,18 @@ pub fn context(operation: impl fmt::Display, error: impl Into<Error>) -> Error {
     }
 }
 
-/// The properties that a specific error has as an [`Error`].
-pub trait Classify {
-    /// See [`Error::kind`].
-    fn kind(&self) -> ErrorKind;
-
-    /// See [`Error::may_have_applied`].
-    fn may_have_applied(&self) -> bool;
+/// Returns the value of [`Error::is_retryable`] for an error with these properties.
+#[must_use]
+pub const fn is_retryable(kind: ErrorKind, may_have_applied: bool) -> bool {
+    let is_temporary = matches!(
+        kind,
+        ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TimedOut
+    );
+    is_temporary && !may_have_applied
 }
 
-/// Implements [`Classify`] and the conversion to [`Error`] for each listed type.
+/// Implements `kind`, `is_retryable`, `may_have_applied` and the conversion to [`Error`] for each
+/// listed type. A doc comment before `applied if` extends that of `may_have_applied`.
 ///
 /// Avoid wildcards in the matches, so that a new variant must be classified.
 #[macro_export]
@@ -216,17 +216,33 @@ macro_rules! classify {
     ($(
         $(for<$generic:ident>)? type $error:ty {
             $($pattern:pat => $kind:expr,)+
-        } $(applied if |$it:ident| $applied:expr;)?
+        } $($(#[$doc:meta])* applied if |$it:ident| $applied:expr;)?
     )*) => {$(
-        impl<$($generic)?> $crate::error::Classify for $error {
-            fn kind(&self) -> $crate::ErrorKind {
+        impl<$($generic)?> $error {
+            /// Returns the category of the error.
+            #[must_use]
+            pub const fn kind(&self) -> $crate::ErrorKind {
                 use $crate::ErrorKind::*;
                 match self {
                     $($pattern => $kind,)+
                 }
             }
 
-            fn may_have_applied(&self) -> bool {
+            /// Returns whether a retry is safe and can succeed without any other change.
+            ///
+            /// This is the case if the cause is temporary and the operation has certainly had no
+            /// effect.
+            #[must_use]
+            pub const fn is_retryable(&self) -> bool {
+                $crate::error::is_retryable(self.kind(), self.may_have_applied())
+            }
+
+            /// Returns whether the operation may have taken effect despite the error, or may still
+            /// take effect.
+            ///
+            $($(#[$doc])*)?
+            #[must_use]
+            pub const fn may_have_applied(&self) -> bool {
                 false $(|| { let $it = self; $applied })?
             }
         }
@@ -236,8 +252,8 @@ macro_rules! classify {
             $error: std::error::Error + Send + Sync + 'static,
         {
             fn from(error: $error) -> Self {
-                let kind = $crate::error::Classify::kind(&error);
-                if $crate::error::Classify::may_have_applied(&error) {
+                let kind = error.kind();
+                if error.may_have_applied() {
                     $crate::error::uncertain(kind, error)
                 } else {
                     Self::new(kind, error)

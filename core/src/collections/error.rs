@@ -84,30 +84,6 @@ impl<C> WriteError<C> {
             _ => None,
         }
     }
-
-    /// Returns whether the write may have been applied, or may still be applied.
-    ///
-    /// A result of `false` also covers generations that were later discarded. The only
-    /// [exception](CommandError::may_have_applied) is a recovery that was forced while the missing
-    /// voters were still alive. The recovered generation may then apply a write that those voters
-    /// have rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use smalti::collections::MapWriter;
-    /// # async fn example(prices: MapWriter<String, u64>)
-    /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// match prices.insert("bread".to_owned(), 310).await {
-    ///     Ok(_) => println!("applied"),
-    ///     Err(error) if error.may_have_applied() => println!("outcome unknown: {error}"),
-    ///     Err(error) => println!("not applied: {error}"),
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub fn may_have_applied(&self) -> bool {
-        matches!(self, Self::Command(error) if error.may_have_applied())
-    }
 }
 
 impl WriteError<()> {

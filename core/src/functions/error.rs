@@ -200,43 +200,6 @@ impl<E: fmt::Debug> fmt::Display for CallError<E> {
     }
 }
 
-impl<E> CallError<E> {
-    /// Returns whether the function may have run. If not, the call is safe to retry even if the
-    /// function is not idempotent.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(caller: smalti::functions::Caller<u64, u64, ()>)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
-    /// match caller.call(21).await {
-    ///     Ok(reply) => println!("{reply}"),
-    ///     Err(error) if error.may_have_applied() => eprintln!("check before retrying: {error}"),
-    ///     Err(error) => eprintln!("safe to retry: {error}"),
-    /// }
-    /// # Ok(()) }
-    /// ```
-    #[must_use]
-    pub const fn may_have_applied(&self) -> bool {
-        match self {
-            Self::Application(_)
-            | Self::TimedOut
-            | Self::Unknown
-            | Self::CallerTicketExpired
-            | Self::HandlerTicketExpired
-            | Self::NoReply
-            | Self::UnencodableReply(_)
-            | Self::Decode(_) => true,
-            Self::Unavailable
-            | Self::Unreachable(_)
-            | Self::Rejected(_)
-            | Self::Busy
-            | Self::Encode(_)
-            | Self::TooLarge(_)
-            | Self::ShuttingDown => false,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

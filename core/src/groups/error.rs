@@ -211,38 +211,6 @@ impl<C> CommandError<C> {
         }
     }
 
-    /// Returns whether the command may have been applied, or may still be applied. This includes a
-    /// [discarded](Self::Discarded) generation. If the result is `false`, a retry is safe.
-    ///
-    /// There is one exception. If an operator or a timeout forces a
-    /// [recovery](crate::groups::GenerationChange) while the unreachable voters are still
-    /// alive, two generations exist. The recovered generation retains the undecided commands in its
-    /// log, so it may apply a command that the original generation has rejected.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(
-    /// #     counter: smalti::Group<impl smalti::groups::StateMachine<Command = u64>>,
-    /// # ) {
-    /// match counter.execute(5).await {
-    ///     Ok(_) => println!("applied"),
-    ///     Err(error) if error.may_have_applied() => println!("may have been applied: {error}"),
-    ///     Err(error) => println!("not applied: {error}"),
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn may_have_applied(&self) -> bool {
-        matches!(
-            self,
-            Self::Unknown
-                | Self::Discarded { .. }
-                | Self::OutputLost
-                | Self::Undecodable(_)
-                | Self::UnencodableOutput(_)
-        )
-    }
-
     /// Converts the command in the error with `change`.
     pub(crate) fn map<D>(self, change: impl FnOnce(C) -> D) -> CommandError<D> {
         match self {

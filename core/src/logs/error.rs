@@ -92,17 +92,10 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Returns whether the write may have been applied, or may still be applied.
-    #[must_use]
-    pub const fn may_have_applied(&self) -> bool {
-        matches!(self, Self::Command(error) if error.may_have_applied())
-    }
-
     /// Returns whether the error can end without an operator, like the loss of a quorum.
     pub(super) fn is_temporary(&self) -> bool {
         use ErrorKind::{Busy, ResultLost, TimedOut, Unavailable};
-        let kind = Error::from(self.clone()).kind();
-        matches!(kind, Busy | ResultLost | TimedOut | Unavailable)
+        matches!(self.kind(), Busy | ResultLost | TimedOut | Unavailable)
     }
 }
 
