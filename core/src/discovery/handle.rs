@@ -18,6 +18,7 @@ use smalti_discovery::{
 use tokio::sync::{broadcast, mpsc};
 
 use super::catalog_watch::CatalogWatch;
+use super::isolation::BootstrapErrors;
 use super::predicate::PeerPredicate;
 use super::renewal;
 use super::shared::LocalEntry;
@@ -61,6 +62,7 @@ pub(super) struct DiscoveryParts {
     pub(super) catalog_with_rtts: watch::Receiver<Catalog>,
     pub(super) subscribers: broadcast::WeakSender<Event>,
     pub(super) clock: ClockSkewReport,
+    pub(super) bootstrap_errors: BootstrapErrors,
     /// The node's tickets.
     pub(super) ticket_store: TicketStore,
 }
@@ -73,6 +75,10 @@ pub(super) type ClockSkewReport = Arc<Mutex<Option<(Instant, Duration)>>>;
 const CLOCK_SKEW_REPORT_TTL: Duration = Duration::from_secs(150);
 
 impl Discovery {
+    pub(super) fn bootstrap_errors(&self) -> &BootstrapErrors {
+        &self.0.bootstrap_errors
+    }
+
     pub(super) fn new(parts: DiscoveryParts) -> Self {
         Self(Arc::new(parts))
     }

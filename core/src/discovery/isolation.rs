@@ -1,29 +1,101 @@
-//! Logs a warning if a node searches for peers and finds none.
+//! Explains why a node has found no peer.
 
+use std::sync::{Arc, Mutex};
+
+use smalti_base::id::PeerId;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_discovery::BootstrapPeer;
 
 use super::Discovery;
 use super::cli::lasting_peers;
+use crate::connections::LinkError;
+use crate::runtime::DialError;
 use crate::task::Tasks;
 
 const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// The bootstrap peers other than this node, each with the error of its last gossip link.
+#[derive(Clone)]
+pub(super) struct BootstrapErrors(Arc<Mutex<Vec<DialledPeer>>>);
+
+struct DialledPeer {
+    peer: BootstrapPeer,
+    /// The id or the placeholder under which the state machine dials the peer.
+    id: PeerId,
+    error: Option<LinkError>,
+}
+
+impl BootstrapErrors {
+    pub(super) fn new(local: PeerId, bootstrap: &[BootstrapPeer]) -> Self {
+        let others = bootstrap.iter().filter(|peer| peer.id != Some(local));
+        let peers = others.map(|peer| DialledPeer {
+            peer: peer.clone(),
+            id: peer.peer_or_placeholder().id,
+            error: None,
+        });
+        Self(Arc::new(Mutex::new(peers.collect())))
+    }
+
+    /// Records the result of a dial, if `id` belongs to a bootstrap peer.
+    pub(super) fn record(&self, id: PeerId, error: Option<&LinkError>) {
+        let mut peers = self.0.lock().ignore_poison();
+        for peer in peers.iter_mut().filter(|peer| peer.id == id) {
+            peer.error = error.cloned();
+        }
+    }
+
+    /// Describes each bootstrap peer, or returns `None` if there is none.
+    fn describe(&self) -> Option<String> {
+        let peers = self.0.lock().ignore_poison();
+        let parts = Vec::from_iter(peers.iter().map(DialledPeer::describe));
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+}
+
+impl DialledPeer {
+    fn describe(&self) -> String {
+        let peer = &self.peer;
+        let Some(error) = &self.error else {
+            return format!("{peer}: no connection has failed yet");
+        };
+        match error {
+            LinkError::LocalPeer => format!("{peer}: {error}"),
+            LinkError::Dial(DialError::NoAddress { .. }) => format!(
+                "{peer}: unresolved (no address is known, so use ID@HOST:PORT or enable the DHT)"
+            ),
+            LinkError::Dial(DialError::Unresolved { .. }) => {
+                format!("{peer}: unresolved ({error})")
+            }
+            LinkError::Refused { .. }
+            | LinkError::Hello { .. }
+            | LinkError::Unauthenticated
+            | LinkError::Dial(DialError::WrongPeer { .. } | DialError::WrongAlpn { .. }) => {
+                format!("{peer}: refused ({error})")
+            }
+            _ => format!("{peer}: unreachable ({error})"),
+        }
+    }
+}
+
+impl Discovery {
+    /// Returns why the node knows no peer, or `None` if it knows one.
+    pub(crate) fn explain_isolation(&self) -> Option<String> {
+        if lasting_peers(&self.catalog()).next().is_some() {
+            return None;
+        }
+        let described = self.bootstrap_errors().describe();
+        Some(described.unwrap_or_else(|| "no bootstrap peer is set".to_owned()))
+    }
+}
 
 /// Logs one warning if the node has found no peer after 10 s.
 ///
 /// Logs nothing if the node is meant to run alone. That is the case if it has no bootstrap peer
 /// except itself and is not searching with mDNS or the DHT (`is_searching`).
-pub(crate) fn warn_if_isolated(
-    tasks: &Tasks,
-    discovery: &Discovery,
-    bootstrap: &[BootstrapPeer],
-    is_searching: bool,
-) {
-    let local = discovery.local_id();
-    let others = bootstrap.iter().filter(|peer| peer.id != Some(local));
-    let has_address = others.clone().any(BootstrapPeer::has_address);
-    let bootstrap: Vec<String> = others.map(ToString::to_string).collect();
-    if bootstrap.is_empty() && !is_searching {
+pub(crate) fn warn_if_isolated(tasks: &Tasks, discovery: &Discovery, is_searching: bool) {
+    let errors = discovery.bootstrap_errors().clone();
+    if errors.describe().is_none() && !is_searching {
         return;
     }
     let timers = tasks.clone();
@@ -34,22 +106,12 @@ pub(crate) fn warn_if_isolated(
         if found.is_some() {
             return;
         }
-        if bootstrap.is_empty() {
+        if let Some(bootstrap) = errors.describe() {
+            tracing::warn!(%bootstrap, "no peer found after {WARN_AFTER:?}");
+        } else {
             tracing::warn!(
                 "no peer found after {WARN_AFTER:?}; set bootstrap peers if this network blocks \
                  discovery, or `no_auto_bootstrap` if this node is meant to run alone"
-            );
-        } else if !has_address {
-            tracing::warn!(
-                bootstrap = %bootstrap.join(" "),
-                "no peer found after {WARN_AFTER:?}; the bootstrap peers have no address, so \
-                 specify them as ID@HOST:PORT or enable the DHT"
-            );
-        } else {
-            tracing::warn!(
-                bootstrap = %bootstrap.join(" "),
-                "no peer found after {WARN_AFTER:?}; check that the bootstrap peers listen on the \
-                 listed ports with the same network name and secret, and that UDP is not blocked"
             );
         }
     });

@@ -10,6 +10,7 @@ use smalti_discovery::{BootstrapPeer, Catalog, MESSAGE_BYTES_MAX, Message, Signe
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::isolation::BootstrapErrors;
 use super::worker::Event;
 use crate::connections::link::{Access, Link, LinkReceiver, LinkSender, Protocol, linger_expired};
 use crate::connections::{Connections, LinkError};
@@ -40,6 +41,7 @@ pub(super) struct Links {
     events: mpsc::Sender<Event>,
     catalog: watch::Receiver<Catalog>,
     local: PeerId,
+    bootstrap_errors: BootstrapErrors,
     open: BTreeMap<PeerId, OpenGossipLink>,
     /// A counter for link ids, so that events of a previous link are not attributed to the current
     /// one.
@@ -78,6 +80,7 @@ impl Links {
         events: mpsc::Sender<Event>,
         catalog: watch::Receiver<Catalog>,
         local: PeerId,
+        bootstrap_errors: BootstrapErrors,
     ) -> Self {
         Self {
             tasks,
@@ -86,6 +89,7 @@ impl Links {
             events,
             catalog,
             local,
+            bootstrap_errors,
             open: BTreeMap::new(),
             links_opened: 0,
         }
@@ -95,8 +99,11 @@ impl Links {
     pub(super) fn connect(&self, peer: PeerId) {
         let connections = self.connections.clone();
         let events = self.events.clone();
+        let errors = self.bootstrap_errors.clone();
         self.receiving.spawn("open gossip link", async move {
-            let event = match connections.open::<Gossip>(peer).await {
+            let opened = connections.open::<Gossip>(peer).await;
+            errors.record(peer, opened.as_ref().err());
+            let event = match opened {
                 Ok(link) => Event::LinkUp {
                     link,
                     opened_by_us: true,
@@ -116,12 +123,15 @@ impl Links {
     pub(super) fn connect_at(&self, placeholder: PeerId, at: BootstrapPeer) {
         let connections = self.connections.clone();
         let events = self.events.clone();
+        let errors = self.bootstrap_errors.clone();
         self.receiving.spawn("open gossip link", async move {
             let opening = async {
                 let peer = connections.identify(&at, Gossip::ALPN).await?.id;
                 connections.open::<Gossip>(peer).await
             };
-            match opening.await {
+            let opened = opening.await;
+            errors.record(placeholder, opened.as_ref().err());
+            match opened {
                 Ok(link) => {
                     let peer = link.peer();
                     // Sending fails only if the worker has stopped.

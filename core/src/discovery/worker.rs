@@ -18,6 +18,7 @@ use smalti_discovery::{
 use tokio::sync::{broadcast, mpsc};
 
 use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
+use super::isolation::BootstrapErrors;
 use super::links::{Gossip, GossipLinkId, Links};
 use super::peer_log::PeerLog;
 use super::sessions::{CatalogSync, Sessions};
@@ -96,6 +97,7 @@ pub(crate) fn start(
     let without_id = config.bootstrap.iter().filter(|peer| peer.id.is_none());
     let without_id = without_id.map(|peer| (peer.peer_or_placeholder().id, peer.clone()));
     let without_id = without_id.collect();
+    let bootstrap_errors = BootstrapErrors::new(local, &config.bootstrap);
     let machine = machine::Discovery::new(now, identity, config, rng);
     runtime.record_name(machine.local());
     let machine = SharedMachine::new(now, machine, runtime.clone());
@@ -117,6 +119,7 @@ pub(crate) fn start(
             events.clone(),
             catalog.clone(),
             local,
+            bootstrap_errors.clone(),
         ),
         without_id,
         sessions: Sessions::new(
@@ -150,6 +153,7 @@ pub(crate) fn start(
         catalog_with_rtts: machine.catalog_with_rtts(),
         subscribers: listening,
         clock,
+        bootstrap_errors,
         ticket_store: TicketStore::new(runtime.seed("tickets of this run")),
     });
     let driver_tasks = tasks.clone();

@@ -152,7 +152,7 @@ impl ClientOptions {
                     ErrorKind::Unavailable
                 };
                 let name = &queue.name;
-                let reason = decided.explain(&groups.0.connections);
+                let reason = decided.explain(&groups);
                 return Err(Error::new(
                     kind,
                     format!("failed to connect to '{name}': {reason}"),
@@ -476,7 +476,10 @@ impl<M: StateMachine> GroupClient<M> {
         &self,
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
-        self.gateway.commands().execute::<Adapter<M>>(command).await
+        self.gateway
+            .commands()
+            .execute::<Adapter<M>>("execute", command)
+            .await
     }
 
     /// Runs a query on the gateway, which must [serve queries](GroupBuilder::serve_queries).

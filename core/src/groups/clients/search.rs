@@ -219,7 +219,8 @@ impl MemberSearch {
                 SelectionOutput::ReportNoMember => warn_limited!(
                     self.target.groups.0.tasks,
                     group = %self.name,
-                    "found no member of the group; check that one is running, and its name and keys"
+                    cause = %ClientTarget::explain_no_member(&self.target.groups),
+                    "found no member of the group"
                 ),
             }
         }

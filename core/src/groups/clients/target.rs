@@ -99,6 +99,17 @@ impl ClientTarget {
         candidates.collect()
     }
 
+    /// Returns the likely reason why the catalog lists no member.
+    pub(super) fn explain_no_member(groups: &Groups) -> String {
+        match groups.0.discovery.explain_isolation() {
+            Some(cause) => format!("this node knows no peer: {cause}"),
+            // The id of a group is derived from its name, its kind and its secret.
+            None => "no peer has a group with this name, kind and group secret; check them, and \
+                     that a node has opened the group and has had a leader since its last crash"
+                .to_owned(),
+        }
+    }
+
     /// Returns whether `peer` still has the tickets that this client requires.
     pub(super) fn admits(&self, peer: &PeerId) -> bool {
         self.gate.as_ref().is_none_or(|gate| gate.admits(peer))

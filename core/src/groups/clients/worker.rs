@@ -17,11 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::search::{AttachedMember, MemberSearch, SearchEvent};
 use super::server::{queue, receive};
-use crate::connections::LinkError;
-use crate::connections::{Connections, describe_attempt};
+use super::target::ClientTarget;
+use crate::connections::{LinkError, describe_attempt};
 use crate::groups::worker::calls::PendingCalls;
 use crate::groups::worker::inbox::Event;
-use crate::groups::{CommandQueue, GroupStatus, QueryError, Stopped};
+use crate::groups::{CommandQueue, GroupStatus, Groups, QueryError, Stopped};
 use crate::runtime::coop::cooperate;
 use crate::runtime::oneshot;
 use crate::task::timer::Timer;
@@ -78,7 +78,8 @@ pub(super) struct ClientState {
 
 impl ClientState {
     /// Returns why the client has no result.
-    pub(super) fn explain(&self, connections: &Connections) -> String {
+    pub(super) fn explain(&self, groups: &Groups) -> String {
+        let connections = &groups.0.connections;
         let failures = self.failures.iter().take(FAILURES_MAX);
         let failures = Vec::from_iter(failures.map(|(peer, end)| match end {
             // The usual cause is a wrong key on this node, and not a faulty member.
@@ -92,10 +93,10 @@ impl ClientState {
         match (self.gateway, failures.is_empty()) {
             (_, false) => failures.join("; "),
             (Some((peer, _)), true) => format!("peer {} has not answered", peer.short()),
-            (None, true) => "no member was found; check the network, the name, the kind and the \
-                             secret, and that a node has opened the group and has had a leader \
-                             since its last crash"
-                .to_owned(),
+            (None, true) => format!(
+                "no member was found; {}",
+                ClientTarget::explain_no_member(groups)
+            ),
         }
     }
 }
@@ -131,7 +132,7 @@ impl ClientWorker {
                 timeout,
                 random,
             ),
-            calls: PendingCalls::new(queue.budget.clone()),
+            calls: PendingCalls::new(queue.name.clone(), queue.budget.clone()),
             queue,
             state,
             reads: BTreeMap::new(),
@@ -233,6 +234,7 @@ impl ClientWorker {
         // Handles send no other events to a client.
         if let Event::Execute {
             commands,
+            operation,
             cost,
             reply,
             sent,
@@ -241,7 +243,9 @@ impl ClientWorker {
         } = event
         {
             let count = commands.count() as usize;
-            let first = self.calls.open(sent, timeout, count, cost, reply);
+            let first = self
+                .calls
+                .open(operation, sent, timeout, count, cost, reply);
             if let Err(rejection) = self.machine.execute(first, commands) {
                 self.reject(first, count, &rejection);
             }
@@ -377,8 +381,8 @@ impl ClientWorker {
             let answer = answer.map_err(|failure| match failure {
                 ReadFailure::Busy => QueryError::Busy,
                 ReadFailure::TimedOut => {
-                    let connections = &self.search.target.groups.0.connections;
-                    QueryError::Unreachable(self.state.borrow().explain(connections))
+                    let groups = &self.search.target.groups;
+                    QueryError::Unreachable(self.state.borrow().explain(groups))
                 }
                 ReadFailure::Invalid(reason) => QueryError::Invalid(reason.to_string()),
             });

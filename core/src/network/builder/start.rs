@@ -136,7 +136,7 @@ impl NetworkBuilder {
         let bootstrap = config.bootstrap.clone();
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
-        discovery::warn_if_isolated(&tasks, &discovery, &bootstrap, local_discovery.is_some());
+        discovery::warn_if_isolated(&tasks, &discovery, local_discovery.is_some());
         if let Some(store) = state.store.clone() {
             tasks.spawn("disk watchdog", store.report_stalls(tasks.clone()));
         }

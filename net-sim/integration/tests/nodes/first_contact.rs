@@ -1,12 +1,15 @@
 //! Nodes that have just met their first peer, or have found none.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use smalti_base::id::PeerId;
 use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
-use smalti_core::discovery::PeerAddr;
+use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::discovery::{BootstrapPeer, PeerAddr};
 use smalti_sim::{Simulation, sleep};
 
 use crate::log::warnings;
@@ -89,6 +92,85 @@ fn a_node_warns_once_if_it_looks_for_peers_and_finds_none() {
     assert_eq!(isolated(1, |builder| builder), 1);
     assert_eq!(isolated(2, |builder| builder), 0);
     assert_eq!(isolated(1, NetworkBuilder::no_auto_bootstrap), 0);
+}
+
+const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const OTHER_SECRET: &str = "fedcba9876543210fedcba9876543210fedcba9876543210fedcba9876543210";
+
+/// What a client has reported after its attempt to open a map.
+struct ClientReport {
+    error: Option<String>,
+    warnings: String,
+}
+
+/// Connects a client to a server whose network and map both use [`SECRET`].
+fn connect_client(network_secret: &'static str, map_secret: &'static str) -> ClientReport {
+    let config = |secret: &str| CollectionConfig::default().with_secret(secret.into());
+    let server = move |network| async move {
+        let map = Map::<u8, u8>::builder(&network, "map").with_config(config(SECRET));
+        let _map = map.online_writer().await?;
+        std::future::pending().await
+    };
+    let configure = move |builder: NetworkBuilder| {
+        let peers = ["192.168.200.200:1", "unknown.example:1"];
+        let peers = peers.map(|peer| peer.parse::<BootstrapPeer>().unwrap());
+        let builder = builder.with_network_secret(network_secret);
+        peers
+            .into_iter()
+            .fold(builder, NetworkBuilder::with_bootstrap)
+    };
+    let error = Rc::new(Cell::new(None));
+    let shared = error.clone();
+    let client = move |network| {
+        let error = shared.clone();
+        async move {
+            let map = Map::<u8, u8>::builder(&network, "map").with_config(config(map_secret));
+            error.set(map.client().await.err().map(|error| error.to_string()));
+            sleep(Duration::from_secs(15)).await;
+            Ok(())
+        }
+    };
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .duration(Duration::from_secs(120))
+        .service_with("server", |it| it.with_network_secret(SECRET), server)
+        .host_with("client", configure, client);
+    ClientReport {
+        warnings: warnings(|| drop(simulation.run().expect("the client finishes"))),
+        error: error.take(),
+    }
+}
+
+#[test]
+fn a_node_without_peers_reports_the_error_of_each_bootstrap_peer() {
+    let ClientReport { error, warnings } = connect_client(OTHER_SECRET, SECRET);
+    let line = |text| {
+        warnings
+            .lines()
+            .rfind(|it| it.contains(text) && it.contains("bootstrap="))
+    };
+    for text in [line("no peer found").unwrap(), &error.unwrap()] {
+        for cause in [
+            ": refused (",
+            "the network id or secret differs",
+            "192.168.200.200:1: unreachable (",
+            "unknown.example:1: unresolved (",
+        ] {
+            assert!(text.contains(cause), "{text}");
+        }
+    }
+    assert!(warnings.contains("this node knows no peer"), "{warnings}");
+}
+
+#[test]
+fn a_client_with_a_wrong_group_secret_names_it() {
+    let ClientReport { error, warnings } = connect_client(SECRET, OTHER_SECRET);
+    for text in [error.unwrap(), warnings] {
+        assert!(text.contains("name, kind and group secret"), "{text}");
+    }
+    let ClientReport { error, warnings } = connect_client(SECRET, SECRET);
+    assert_eq!(error, None);
+    assert!(!warnings.contains("found"), "{warnings}");
 }
 
 #[test]
