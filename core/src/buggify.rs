@@ -31,16 +31,42 @@ pub enum BuggifyPoint {
 }
 
 impl BuggifyPoint {
-    /// Returns whether to force the outcome now. In production, this only reads a thread-local
-    /// variable.
+    /// Returns whether to force the outcome now for `group` as a whole.
     #[inline]
-    pub(crate) fn fires(self) -> bool {
-        HOOK.get().is_some_and(|decide| decide(self))
+    pub(crate) fn fires_in(self, group: &str) -> bool {
+        self.fires(BuggifyTarget {
+            group: Some(group),
+            operation: None,
+        })
+    }
+
+    /// Returns whether to force the outcome now for an `operation` of `group`.
+    #[inline]
+    pub(crate) fn fires_for(self, group: &str, operation: &'static str) -> bool {
+        self.fires(BuggifyTarget {
+            group: Some(group),
+            operation: Some(operation),
+        })
+    }
+
+    /// In production, this only reads a thread-local variable.
+    #[inline]
+    fn fires(self, target: BuggifyTarget<'_>) -> bool {
+        HOOK.get().is_some_and(|decide| decide(self, target))
     }
 }
 
+/// The group and the operation that a point would affect, for the failure report.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BuggifyTarget<'a> {
+    /// The name of the group, collection or log.
+    pub group: Option<&'a str>,
+    /// The operation, such as `append_with_id`.
+    pub operation: Option<&'static str>,
+}
+
 /// A function that decides whether a point fires.
-pub type BuggifyHook = fn(BuggifyPoint) -> bool;
+pub type BuggifyHook = fn(BuggifyPoint, BuggifyTarget<'_>) -> bool;
 
 thread_local! {
     static HOOK: Cell<Option<BuggifyHook>> = const { Cell::new(None) };
@@ -63,7 +89,7 @@ thread_local! {
 /// ```
 #[must_use]
 pub fn buggify(point: &'static str) -> bool {
-    BuggifyPoint::Application(point).fires()
+    BuggifyPoint::Application(point).fires(BuggifyTarget::default())
 }
 
 /// Spawns a tokio task whose order among the runnable tasks varies in a simulation.
@@ -98,7 +124,7 @@ where
     tokio::spawn(async move {
         let mut task = pin!(task);
         poll_fn(|cx| {
-            if BuggifyPoint::TaskOrder.fires() {
+            if BuggifyPoint::TaskOrder.fires(BuggifyTarget::default()) {
                 // A task that wakes itself moves to the end of the run queue.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

@@ -11,6 +11,7 @@ use std::num::NonZeroU64;
 
 use smalti_base::id::{Digest, FunctionId, GroupId, PeerId, StoreId, StreamId};
 use smalti_base::time::Duration;
+use smalti_collections::log::IdHash;
 use smalti_consensus::{Index, Term, Version};
 
 /// An event on the node that is running on this thread.
@@ -34,6 +35,28 @@ pub enum Event<'a> {
     Subscribed(StreamId, PeerId),
     /// A consumer has missed messages.
     MessagesMissed(StreamId),
+    /// A member of a log has applied an append whose id is not a duplicate.
+    IdAppended(IdAppend),
+}
+
+/// The id of a message, together with its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MessageId {
+    pub(crate) log: GroupId,
+    pub(crate) hash: IdHash,
+}
+
+/// An append of a message with an id. Every member of the log reports the same values.
+#[derive(Clone, Copy, Debug)]
+pub struct IdAppend {
+    /// The id of the message.
+    pub id: MessageId,
+    /// The offset of the message.
+    pub offset: u64,
+    /// The group's time at the append.
+    pub elapsed: Duration,
+    /// The duplicate window of the log at the append.
+    pub window: Duration,
 }
 
 /// An operation or role of a node that has a start and an end.
@@ -50,8 +73,13 @@ pub enum Activity<'a> {
     },
     /// The node holds a lease of this set, with this TTL.
     Lease(StoreId, Duration),
-    /// A caller waits for a command, or a batch of commands, of the group with this name.
-    Command(&'a str),
+    /// A caller waits for a command, or a batch of commands.
+    Command {
+        /// The name of the group.
+        group: &'a str,
+        /// The operation that has submitted the commands, such as `append_with_id`.
+        operation: &'static str,
+    },
     /// A caller waits for a query of the group with this name.
     Query(&'a str),
     /// A caller waits for the first reply of a function.

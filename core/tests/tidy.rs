@@ -561,7 +561,8 @@ fn links_in_top_level_pages_resolve() {
 fn messages_that_the_book_explains_exist() {
     let page = "docs/src/troubleshooting.md";
     let page = fs::read_to_string(root().join(page)).expect("the page should exist");
-    let sources = [files("core", &[".rs"]), files("net-real", &[".rs"])].concat();
+    let sources = ["core", "net-real", "net-sim"].map(|directory| files(directory, &[".rs"]));
+    let sources = sources.concat();
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
     let messages: Vec<&str> = headings.flat_map(names).collect();
     assert!(messages.len() > 5, "the headings should quote messages");

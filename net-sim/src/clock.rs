@@ -93,7 +93,7 @@ impl NodeClock {
         WallTime::from_micros(micros.saturating_add_signed(self.wall_offset_micros))
     }
 
-    pub(crate) fn count(&self, now: SimTime) -> u64 {
+    fn count(&self, now: SimTime) -> u64 {
         let passed = now.as_nanos().saturating_sub(self.changed.as_nanos());
         if self.drift_ppm == 0 {
             return self.counted.saturating_add(passed);

@@ -63,12 +63,16 @@ impl CollectionAccess {
         })
     }
 
-    /// See [`Writer::commit`](super::Writer::commit).
-    pub(crate) fn commit(&self, operations: Operations) -> BoxFuture<'_, CommitResult> {
-        Box::pin(self.execute(operations))
+    /// See [`Writer::commit`](super::Writer::commit). The simulator labels the write with `method`.
+    pub(crate) fn commit(
+        &self,
+        method: &'static str,
+        operations: Operations,
+    ) -> BoxFuture<'_, CommitResult> {
+        Box::pin(self.execute(method, operations))
     }
 
-    async fn execute(&self, mut operations: Operations) -> CommitResult {
+    async fn execute(&self, method: &'static str, mut operations: Operations) -> CommitResult {
         let commands = &self.access.commands;
         match operations.error() {
             None => {}
@@ -120,7 +124,7 @@ impl CollectionAccess {
             // Safety: the group submits nothing until this node has caught up. A node with the
             // wrong key type stops before that, so its keys never reach the other members. The
             // gateway checks the keys of a client.
-            let executed = commands.execute_after::<Command<'_>>(command, spent);
+            let executed = commands.execute_after::<Command<'_>>(method, command, spent);
             let Executed { version, output } = match executed.await {
                 Ok(executed) => executed,
                 // Only the lost output says whether a condition has rejected the command.

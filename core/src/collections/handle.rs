@@ -292,7 +292,7 @@ impl<C: Collection, A> Writer<C, A> {
     /// # Ok(()) }
     /// ```
     pub async fn commit(&self, batch: Batch<C>) -> Written<C, Results> {
-        let committed = self.access.commit(batch.operations).await;
+        let committed = self.access.commit("commit", batch.operations).await;
         committed.map_err(WriteError::typed)
     }
 }

@@ -56,7 +56,7 @@ async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
             command = Some(Box::pin(async move {
                 // After a failure, the sessions become due again.
                 let _ = commands
-                    .execute::<Command<'_>>(operations.command(0, None))
+                    .execute::<Command<'_>>("expire_leases", operations.command(0, None))
                     .await;
             }));
         }

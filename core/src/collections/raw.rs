@@ -153,7 +153,7 @@ impl RawClient {
             return Err(CommandError::Refused(Batch::of(batch.operations)).into());
         }
         let index = batch.push::<L>(&operation);
-        let Executed { version, output } = self.access.commit(batch.operations).await?;
+        let Executed { version, output } = self.access.commit("write", batch.operations).await?;
         let output = output.get(&index).map_err(CommandError::Undecodable)?;
         Ok(Executed { version, output })
     }

@@ -138,7 +138,7 @@ macro_rules! operations {
                 pub async fn $name(&self, $($argument: $type),*) -> $given {
                     let mut batch = crate::collections::kinds::Batch::<$collection>::new();
                     let result = batch.$name($($argument),*);
-                    let committed = self.access.commit(batch.operations);
+                    let committed = self.access.commit(stringify!($name), batch.operations);
                     crate::collections::handle::$give(committed.await, &result)
                 }
             )*

@@ -266,7 +266,7 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         );
         let mut batch = Batch::<Map<K, V>>::new();
         let index = batch.push::<Result<(), Option<Bytes>>>(&operation);
-        let mut commit = self.access.commit(batch.operations);
+        let mut commit = self.access.commit("update", batch.operations);
         let included = &mut updates[..values.len()];
         // Safety: the first poll fixes the order among the handle's writes. A caller that cancels
         // its update passes the lock before its next write, so that write cannot be overtaken.

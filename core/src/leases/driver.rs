@@ -200,7 +200,7 @@ fn submit(
     let mut batch = Batch::<TypedLeases<(), ()>>::new();
     let reply = batch.push::<UpdateReply>(operation);
     Box::pin(async move {
-        let Executed { version, output } = table.commit(batch.operations).await?;
+        let Executed { version, output } = table.commit("update_leases", batch.operations).await?;
         let output = output
             .get(&reply)
             .map_err(CommandError::<()>::Undecodable)?;
@@ -305,7 +305,9 @@ impl LeaseDriver {
             self.client.observe(moment, granted);
             self.deliver_events(closed.is_some());
             // This point follows the grants, because a short lease sees no further turn.
-            if !self.leases.is_empty() && BuggifyPoint::LostLease.fires() {
+            if !self.leases.is_empty()
+                && BuggifyPoint::LostLease.fires_in(&self.table.access.commands.name)
+            {
                 let wall = self.client.deadline().wall;
                 self.client.observe(Moment { wall, ..moment }, |_, _| None);
                 self.deliver_events(closed.is_some());

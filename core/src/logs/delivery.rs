@@ -299,7 +299,9 @@ impl DeliveryState {
     /// Executes a command that ends the delivery, unless the delivery is of an earlier generation.
     pub(super) async fn send(self: Arc<Self>, control: LogControl) -> Result<(), LogError> {
         let ConsumerGuard { log, workers, .. } = &*self.consumer;
-        if matches!(control, LogControl::Acknowledge(_)) && BuggifyPoint::Redelivery.fires() {
+        if matches!(control, LogControl::Acknowledge(_))
+            && BuggifyPoint::Redelivery.fires_for(&log.access.commands.name, "ack")
+        {
             // If this fails, the acknowledgement is merely late.
             let _ = self
                 .execute(LogControl::Retry(self.claimed, Some(Duration::ZERO)))

@@ -4,17 +4,17 @@
 //! another message type therefore neither stops at a message nor erases its unknown fields.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smalti_base::id::UniqueId;
+use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_collections::log::{
-    Appended, Deduplication, LogControl, LogRefusal, LogState, MessageKey, WorkerCommand,
+    Appended, Deduplication, IdHash, LogControl, LogRefusal, LogState, MessageKey, WorkerCommand,
     WorkerReply, key_prefix,
 };
 use smalti_consensus::{
@@ -25,6 +25,7 @@ use smalti_consensus::{
 use super::workers::WorkersSlot;
 use crate::collections::LOG_KIND;
 use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
+use crate::observer::{self, Event, IdAppend, MessageId};
 use crate::watch;
 
 /// A message whose type is erased, so that only its encoder is compiled for each type.
@@ -49,6 +50,37 @@ pub(crate) enum LogOperation {
     },
     Control(String, LogControl),
     Work(WorkerCommand),
+}
+
+impl LogOperation {
+    /// Returns the name of the operation in the simulator's reports. It is the name of the public
+    /// method, if there is one.
+    pub(super) const fn name(&self) -> &'static str {
+        match self {
+            Self::Append { id, .. } => match id {
+                None => "append",
+                Some(Deduplication::Id(_)) => "append_with_id",
+                Some(Deduplication::Sequence(_)) => "append_once",
+            },
+            Self::Control(_, control) => match control {
+                LogControl::ForgetProducer => "forget_producer",
+                LogControl::Join(..) => "join",
+                LogControl::Delete => "delete_consumer_group",
+                LogControl::Acknowledge(_) => "ack",
+                LogControl::DiscardWaiting(_) => "discard_waiting",
+                LogControl::Retry(..) => "retry",
+                LogControl::Reject(..) => "reject",
+                LogControl::Extend(_) => "extend",
+                LogControl::Admit(..) => "admit_keys",
+                LogControl::Store(_) => "store_dead_letters",
+                LogControl::RequeueDeadLetters(_) => "requeue_dead_letters",
+                LogControl::DropDeadLetters(_) => "drop_dead_letters",
+                LogControl::RejectPending(_) => "reject_pending",
+                LogControl::Move(_) => "move_consumer_group",
+            },
+            Self::Work(_) => "update_workers",
+        }
+    }
 }
 
 /// A command on the node that submits it.
@@ -110,6 +142,8 @@ impl CommandCodec for LogCommand {
 /// The state that a member shares with the handles on its node.
 pub(super) struct LogShared {
     state: Mutex<LogState>,
+    /// The id of the log, once this node has joined it.
+    pub(super) group: OnceLock<GroupId>,
     /// The node's members of consumer groups, while there are any.
     pub(super) workers: Arc<WorkersSlot>,
     /// Changes with the sessions and the consumer groups, and ends with the member.
@@ -122,6 +156,7 @@ impl Default for LogShared {
     fn default() -> Self {
         Self {
             state: Mutex::default(),
+            group: OnceLock::new(),
             workers: Arc::default(),
             changed: watch::Sender::new(()),
             is_maintained: AtomicBool::new(false),
@@ -134,6 +169,21 @@ impl LogShared {
     pub(super) fn state(&self) -> MutexGuard<'_, LogState> {
         // A panic stops the member, and only statistics are read afterwards.
         self.state.lock().ignore_poison()
+    }
+
+    /// Reports an id to the simulator. The caller of the append cannot do that, because it may
+    /// never learn the outcome.
+    fn report_id(&self, hash: IdHash, offset: u64, context: ApplyContext) {
+        if observer::is_observed()
+            && let Some(&log) = self.group.get()
+        {
+            observer::report(Event::IdAppended(IdAppend {
+                id: MessageId { log, hash },
+                offset,
+                elapsed: context.elapsed,
+                window: context.retention().duplicate_window,
+            }));
+        }
     }
 }
 
@@ -165,8 +215,15 @@ impl LogMachine {
                 required_version,
                 id,
             } => {
+                let hash = match &id {
+                    Some(Deduplication::Id(hash)) => Some(*hash),
+                    Some(Deduplication::Sequence(_)) | None => None,
+                };
                 let appended = state.append(config, id, message, context)?;
-                if matches!(appended, Appended::New(_)) {
+                if let Appended::New(offset) = appended {
+                    if let Some(hash) = hash {
+                        self.shared.report_id(hash, offset, context);
+                    }
                     self.highest_required_version =
                         self.highest_required_version.max(required_version);
                 }

@@ -81,6 +81,7 @@ pub(crate) async fn join(
             .expect("a member is reused only for the same type"),
         store: group.event_store().clone(),
     };
+    log.shared.group.get_or_init(|| group.id());
     groups.attach(group.id(), Arc::new(log.clone()));
     if !log.shared.is_maintained.swap(true, Ordering::Relaxed) {
         let maintenance =
@@ -119,7 +120,8 @@ pub(super) async fn execute(
     commands: &CommandSender,
     operation: LogOperation,
 ) -> Result<Executed<LogReply>, LogError> {
-    let Executed { version, output } = commands.execute::<LogCommand>(operation.into()).await?;
+    let executed = commands.execute::<LogCommand>(operation.name(), operation.into());
+    let Executed { version, output } = executed.await?;
     Ok(Executed {
         version,
         output: output?,
@@ -179,7 +181,9 @@ impl LogAccess {
     ) -> Result<Appended, LogError> {
         check_key(key.as_deref())?;
         let command = self.append_command(id, key, message);
-        appended(self.access.commands.execute::<LogCommand>(command).await?)
+        let name = command.operation.name();
+        let executed = self.access.commands.execute::<LogCommand>(name, command);
+        appended(executed.await?)
     }
 
     pub(super) async fn append_many(
@@ -195,7 +199,7 @@ impl LogAccess {
         let results = self
             .access
             .commands
-            .execute_many::<LogCommand>(commands)
+            .execute_many::<LogCommand>("append_many", commands)
             .await;
         results
             .into_iter()

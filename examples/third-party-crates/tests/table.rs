@@ -12,11 +12,20 @@ fn run(function: &str, probe: &str) -> Result<BTreeSet<String>, String> {
     let output = Command::new(env!("CARGO_BIN_EXE_third-party-crates"))
         .args([function, probe])
         .env("SMALTI_REGRESSIONS", "off")
+        // Only one run of a process calibrates the clock, and its failure must be the first.
+        .envs((probe == "governor").then_some(("SMALTI_JOBS", "1")))
         .current_dir(DIRECTORY)
         .output()
         .unwrap();
+    let log = String::from_utf8(output.stderr).unwrap();
+    let has_threads = matches!(probe, "futures-timer" | "tokio::fs");
+    assert_eq!(
+        log.contains("started a thread outside the simulation"),
+        has_threads && function == "check_isolated",
+        "{probe}: {log}"
+    );
     if !output.status.success() {
-        return Err(String::from_utf8(output.stderr).unwrap());
+        return Err(log);
     }
     let lines = String::from_utf8(output.stdout).unwrap();
     Ok(lines.lines().map(str::to_owned).collect())
@@ -33,9 +42,9 @@ fn behaviour(function: &str, probe: &str) -> &'static str {
             "replays"
         }
         Ok(_) => "diverges",
+        Err(report) if report.contains("app read the clock a million times") => "fails the run",
         Err(report) if report.contains("the timer uses real time") => "uses real time",
         Err(report) if report.contains("not deterministic") => "diverges",
-        Err(report) if report.contains("is stuck: host app") => "hangs",
         Err(report) => panic!("{probe}: {report}"),
     }
 }
@@ -52,10 +61,7 @@ fn each_crate_behaves_as_the_book_states() {
             panic!("the row does not have four cells");
         };
         assert_eq!(behaviour("check_isolated", probe), isolated);
-        // `check` ends a hang only after five minutes.
-        if threads != "hangs" {
-            assert_eq!(behaviour("check", probe), threads);
-        }
+        assert_eq!(behaviour("check", probe), threads);
         match workaround {
             "" => assert_eq!(isolated, "replays"),
             _ if workaround.contains("Unsupported") => assert_ne!(isolated, "replays"),

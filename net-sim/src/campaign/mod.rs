@@ -32,6 +32,7 @@
 //! - If a scenario is deterministic, the outcome of a seed does not depend on the number of threads
 //!   or on the other seeds.
 //! - A panic in a scenario fails only the seed that caused it.
+//! - A scenario that has run no seed before its time limit counts as a failed seed.
 //! - The exit code is 0 if no seed failed, 1 if a seed failed, and 2 if the arguments are invalid.
 
 pub(crate) mod arguments;

@@ -53,6 +53,13 @@ impl Campaign<'_> {
                 tally.coverage.expect(point);
             }
             print_totals(name, &tally, out)?;
+            if tally.seeds() == 0 {
+                writeln!(
+                    out,
+                    "{name} failed, because no seed has run; increase --for"
+                )?;
+                failures += 1;
+            }
             seeds += tally.seeds();
             failures += tally.failed.len() as u64 + check_excuses(scenario, &tally, out)?;
             if options.nodes.is_none() && tally.seeds() >= SAMPLE_SIZE_MIN {

@@ -39,7 +39,7 @@ pub(super) fn shrink(
         writeln!(
             out,
             "{name} seed {seed}: {} of {} faults and {} of {} operations remain after {} runs",
-            shrunk.faults.events.len(),
+            shrunk.faults.fault_count(),
             shrunk.faults_before,
             shrunk.operations.len(),
             shrunk.operations_before,
@@ -210,7 +210,7 @@ mod tests {
         let path = file.display();
         let (code, text) = campaign(&PAIR, &format!("shrink pair --seed 3 --output {path}"));
         assert_eq!(code, 1, "{text}");
-        assert!(text.contains(": 4 of "), "{text}");
+        assert!(text.contains(": 2 of "), "{text}");
         assert!(text.contains("3 of 100 operations"), "{text}");
         assert!(text.contains("failed: after 4 faults"), "{text}");
         assert!(

@@ -146,12 +146,10 @@ fn passing_campaign_prints_totals_and_exits_with_zero() {
 }
 
 #[test]
-fn timed_campaign_starts_no_seed_after_its_limit() {
+fn campaign_fails_if_its_limit_expires_before_the_first_seed() {
     let (code, text) = campaign("run brittle --for 0s");
-    assert_eq!(
-        (code, text.lines().last()),
-        (0, Some("0 seeds, 0 failures"))
-    );
+    assert_eq!((code, text.lines().last()), (1, Some("0 seeds, 1 failure")));
+    assert!(text.contains("no seed has run"), "{text}");
 }
 
 #[test]

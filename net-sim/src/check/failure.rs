@@ -196,7 +196,7 @@ pub(super) fn shrink(
             let operations = found.operations.iter().filter(|id| id.point.is_none());
             print(&format!(
                 "{name}: {} faults remain after {} attempts, in a run with {} operations",
-                found.faults.events.len(),
+                found.faults.fault_count(),
                 found.runs,
                 operations.count()
             ));

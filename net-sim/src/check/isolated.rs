@@ -60,6 +60,12 @@ thread_local! {
 /// its parent exits for any reason. On Unix, this requires `/bin/sh`. On Windows, it happens only
 /// once the child has reached the call.
 ///
+/// # Threads
+///
+/// On Linux, the test prints one warning if a run starts a thread, as `tokio::fs`, `spawn_blocking`
+/// and `futures-timer` do. The warning bypasses the output capture and does not fail the test. A
+/// thread that exits quickly can remain unnoticed.
+///
 /// # Panics
 /// Panics under the same conditions as [`check`](crate::check()). Also panics on the second call in
 /// one test, after a call of `check`, on a thread that the test has spawned, and if a child does

@@ -29,7 +29,8 @@ pub(super) fn describe_shrunk(
     shrunk: &RunSummary,
     detail: ListingDetail,
 ) -> String {
-    let FaultSchedule { links, events } = FaultSchedule::from_recorded(&shrunk.outcome.faults);
+    let faults = FaultSchedule::from_recorded(&shrunk.outcome.faults);
+    let links = faults.links;
     let mut listed = Vec::new();
     let mut list = |at, text| {
         listed.push(ListedEvent {
@@ -42,7 +43,7 @@ pub(super) fn describe_shrunk(
     if links != LinkFaults::default().with_latency(links.latency) {
         list(SimTime::ZERO, describe_links(&links));
     }
-    for event in &events {
+    for event in &faults.events {
         list(event.at, event.fault.describe(&shrunk.hosts));
     }
     let host = |operation: &EnabledOperation| {
@@ -76,10 +77,8 @@ pub(super) fn describe_shrunk(
     };
     let mut report = format!(
         "shrunk to {} of {} faults, {remaining} operations\n",
-        events.len(),
-        FaultSchedule::from_recorded(&original.outcome.faults)
-            .events
-            .len(),
+        faults.fault_count(),
+        FaultSchedule::from_recorded(&original.outcome.faults).fault_count(),
     );
     let line = |event: &ListedEvent| format!("  {} s {}\n", event.at.format_seconds(), event.text);
     for stretch in listed.chunk_by(|one, next| one.is_operation && next.is_operation) {

@@ -11,7 +11,7 @@ mod shell;
 mod tests;
 
 use std::convert::Infallible;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 
 use self::failure::{Test, describe_failure, explain};
 pub use self::isolated::check_isolated;
@@ -84,7 +84,7 @@ const LOG: &str = "debug,quinn=info";
 /// | `SMALTI_SHRINK=5m` | Starts attempts to shrink for this long, regardless of their number |
 ///
 /// # Panics
-/// Panics if a run fails, if `count` is zero, or if an environment variable has an invalid value.
+/// Panics if a run fails, if no seed has run, or if an environment variable has an invalid value.
 /// Also panics if no seed has reached one of the [coverage points](Simulation::coverage_points),
 /// unless a single seed was replayed or the environment has limited the test to fewer than `count`
 /// seeds.
@@ -111,12 +111,16 @@ fn check_seeds(count: u64, runner: &Runner<'_>) {
 /// Runs seeds until one fails or the plan is complete. Returns the report if the test has failed.
 fn run_plan(plan: &CheckPlan, count: u64, test: &Test, runner: &Runner<'_>) -> Result<(), String> {
     let failures = Mutex::new(Vec::new());
+    let thread_warning = Once::new();
     let run = |seed| {
         let summary = match &plan.log {
             Some(filter) => replay(runner, seed, &plan.options, filter),
             None if seed == plan.batch.seeds.start => run_twice(runner, seed, &plan.options),
             None => runner.run(seed, &plan.options, Purpose::Test),
         };
+        if summary.has_gained_threads {
+            thread_warning.call_once(|| warn_of_threads(&plan.batch.name, seed));
+        }
         let outcome = summary.outcome.clone();
         if outcome.failure.is_some() {
             lock(&failures).push((seed, summary));
@@ -142,6 +146,9 @@ fn run_plan(plan: &CheckPlan, count: u64, test: &Test, runner: &Runner<'_>) -> R
     if is_replay {
         return Ok(());
     }
+    if tally.passed == 0 {
+        return Err("no seed has run, because the time of `SMALTI_FOR` expired first".to_owned());
+    }
     for line in tally.coverage_summary(&plan.batch.name) {
         print_uncaptured(&line);
     }
@@ -155,6 +162,15 @@ fn run_plan(plan: &CheckPlan, count: u64, test: &Test, runner: &Runner<'_>) -> R
          faults that these points require, or remove the points from `coverage_points`",
         tally.passed
     ))
+}
+
+fn warn_of_threads(test: &str, seed: u64) {
+    print_uncaptured(&format!(
+        "{test}: warning: seed {seed} started a thread outside the simulation, which uses real \
+         time and ignores faults; look for `tokio::fs`, `spawn_blocking` or `futures-timer`, and \
+         see {}",
+        determinism::CRATES_TABLE
+    ));
 }
 
 /// Runs a seed, and repeats it to check determinism if it passes.
@@ -179,7 +195,10 @@ fn run_twice(runner: &Runner<'_>, seed: u64, options: &Options) -> RunSummary {
         }
         Err(RepeatError::Differs(found)) => {
             let cause = first.names.replace_ids(&found.explain(isolation));
-            RunSummary::without_report(Ending::InvalidTest, cause)
+            RunSummary {
+                has_gained_threads: first.has_gained_threads,
+                ..RunSummary::without_report(Ending::InvalidTest, cause)
+            }
         }
     }
 }

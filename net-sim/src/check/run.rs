@@ -12,7 +12,7 @@ use crate::cluster::determinism::{self, Nondeterminism};
 use crate::cluster::panics::catch;
 use crate::cluster::{EnabledOperation, log_to_sink, log_to_stderr, variation};
 use crate::isolation::parent::{ChildError, ChildOutput, Launcher};
-use crate::isolation::{Isolation, isolated};
+use crate::isolation::{Isolation, isolated, threads};
 use crate::names::HostNameMap;
 use crate::runner::{Options, Outcome};
 use crate::timeline::{Timeline, capture_log};
@@ -69,6 +69,8 @@ pub(super) struct RunSummary {
     pub(super) operations: Vec<EnabledOperation>,
     /// The reason why a requested timeline was not written.
     pub(super) timeline_error: Option<String>,
+    /// Whether the run has started a thread. Only a child process on Linux detects this.
+    pub(super) has_gained_threads: bool,
 }
 
 impl RunSummary {
@@ -95,6 +97,7 @@ struct CompletedRun {
     cause: Option<Cause>,
     /// The settings that differ from production.
     settings: Vec<String>,
+    has_gained_threads: bool,
 }
 
 impl From<CompletedRun> for RunSummary {
@@ -113,6 +116,7 @@ impl From<CompletedRun> for RunSummary {
             names: run.report.names,
             operations: run.report.operations,
             timeline_error: None,
+            has_gained_threads: run.has_gained_threads,
         }
     }
 }
@@ -149,6 +153,7 @@ impl RunRequest {
 
     /// Calls `build` exactly once, because a second call could change the state of the process.
     fn simulate(&self, build: Build<'_>) -> CompletedRun {
+        threads::watch();
         let simulation = self.options.apply(build(self.seed));
         let run = || {
             simulation.require_seed(self.seed)?;
@@ -159,16 +164,20 @@ impl RunRequest {
             }
         };
         let settings = variation::describe(&simulation.variation());
-        match run() {
+        let result = run();
+        let has_gained_threads = threads::finish();
+        match result {
             Ok(report) => CompletedRun {
                 report,
                 cause: None,
                 settings,
+                has_gained_threads,
             },
             Err(SimulationError { cause, report }) => CompletedRun {
                 report: *report,
                 cause: Some(cause),
                 settings,
+                has_gained_threads,
             },
         }
     }

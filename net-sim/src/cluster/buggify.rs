@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_core::buggify::BuggifyPoint;
+use smalti_core::buggify::{BuggifyPoint, BuggifyTarget};
 
 use super::current::CurrentRun;
 use super::operations::buggify_enabled;
@@ -38,7 +38,7 @@ const fn profile(point: BuggifyPoint) -> (&'static str, u32, u32) {
 
 /// Decides from the seed whether `point` fires. Each firing is recorded as an operation, so that
 /// shrinking can skip it. Changes of the task order are too frequent to be recorded.
-pub(super) fn decide(point: BuggifyPoint) -> bool {
+pub(super) fn decide(point: BuggifyPoint, target: BuggifyTarget<'_>) -> bool {
     let Some(run) = CurrentRun::get() else {
         return false;
     };
@@ -47,7 +47,7 @@ pub(super) fn decide(point: BuggifyPoint) -> bool {
         BuggifyPoint::Application(_) => run.lock().draw(point),
         _ => run.lock().draw_if_enabled(point),
     };
-    fires && buggify_enabled(profile(point).0)
+    fires && buggify_enabled(profile(point).0, target)
 }
 
 impl RunState {
@@ -81,10 +81,11 @@ mod tests {
     use smalti_core::collections::Map;
     use smalti_core::leases::Leases;
     use smalti_core::logs::Log;
-    use smalti_core::{Error, ErrorKind, Network, spawn};
+    use smalti_core::{ErrorKind, Network, spawn};
 
-    use crate::faults::{Fault, FaultPlan};
+    use crate::faults::{Fault, FaultEvent, FaultPlan, FaultSchedule};
     use crate::runner::Milestone;
+    use crate::time::SimTime;
     use crate::{AppResult, Simulation, sleep};
 
     const PAUSE: Duration = Duration::from_millis(200);
@@ -105,7 +106,7 @@ mod tests {
         let map = Map::<u32, ()>::builder(&network, "map");
         let map = map.online_writer().await?;
         for key in 0.. {
-            let result = map.insert(key, ()).await.map_err(Error::from);
+            let result = map.insert(key, ()).await;
             let is_applied = retry(async || map.strong().await).await.contains_key(&key);
             seen.borrow_mut().insert(match (result, is_applied) {
                 (Ok(_), true) => "ok",
@@ -202,6 +203,43 @@ mod tests {
         let replay = cluster(report.seed, &seen).fault_schedule(report.fault_schedule());
         assert_eq!(replay.run().unwrap().trace_hash, report.trace_hash);
         assert_eq!(cluster(report.seed, &seen).run().unwrap().operations, []);
+    }
+
+    #[test]
+    fn a_fired_point_names_its_group_and_its_operation() {
+        async fn write_to_both(network: Network) -> AppResult {
+            let log = Log::<()>::builder(&network, "orders").online_writer();
+            let map = Map::<u8, ()>::builder(&network, "stock").online_writer();
+            let log = log.await?;
+            let map = map.await?;
+            for key in 0..60 {
+                retry(async || log.append_with_id([key], ()).await).await;
+                retry(async || map.insert(key, ()).await).await;
+            }
+            Ok(())
+        }
+        let schedule = FaultSchedule {
+            events: vec![FaultEvent {
+                at: SimTime::ZERO,
+                fault: Fault::Buggify(true),
+            }],
+            ..FaultSchedule::default()
+        };
+        let mut missing = BTreeSet::from([
+            "buggify: busy group=orders operation=append_with_id",
+            "buggify: unknown outcome of an applied write group=orders operation=append_with_id",
+            "buggify: unknown outcome of a dropped write group=stock operation=insert",
+            "buggify: snapshot restore group=stock",
+        ]);
+        let is_complete = (0..30).any(|seed| {
+            let simulation = Simulation::new(seed).host("a", write_to_both);
+            let report = simulation.fault_schedule(schedule.clone()).run().unwrap();
+            for fired in &report.operations {
+                missing.remove(fired.text.as_str());
+            }
+            missing.is_empty()
+        });
+        assert!(is_complete, "{missing:?}");
     }
 
     #[test]

@@ -354,6 +354,9 @@ impl Control {
     /// Makes the clocks of the hosts run fast by `ppm` parts per million, or slow if `ppm` is
     /// negative.
     ///
+    /// The drift affects `Network::clock` and `SystemTime`, but not `std::time::Instant` or tokio's
+    /// timers.
+    ///
     /// # Examples
     /// ```no_run
     /// # fn example(control: smalti_sim::Control) {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::determinism::{Divergence, Nondeterminism};
+use super::determinism::{CRATES_TABLE, Divergence, Nondeterminism};
 use super::{Phase, Report};
 use crate::isolation::Isolation;
 
@@ -34,6 +34,7 @@ impl std::error::Error for SimulationError {
             Cause::Panic { .. }
             | Cause::Timeout { .. }
             | Cause::BusyLoop { .. }
+            | Cause::ClockLoop { .. }
             | Cause::StatesDiffer { .. }
             | Cause::NotReplayable { .. }
             | Cause::Setup(_) => None,
@@ -92,6 +93,21 @@ pub enum Cause {
     BusyLoop {
         /// The name of the host.
         host: String,
+    },
+    /// Code has read `Instant` or `SystemTime` a million times in one poll, as a loop does that
+    /// waits for the clock without yielding.
+    ///
+    /// Simulated time does not advance during a poll. The simulator has advanced both clocks to end
+    /// the loop, so this cause takes precedence over any other failure in the same step.
+    #[error(
+        "{} read the clock a million times in one poll, during which simulated time cannot \
+         advance; replace the loop that waits for the clock with a sleep, or see {}",
+        .host.as_deref().unwrap_or("the simulation"),
+        CRATES_TABLE
+    )]
+    ClockLoop {
+        /// The name of the host, or `None` if the loop ran outside any host, such as in the script.
+        host: Option<String>,
     },
     /// Two members of a group have different states after applying the same entries.
     ///

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use smalti_base::id::{GroupId, PeerId, StreamId};
-use smalti_core::observer::{Activity, Event, Outcome, SpanId};
+use smalti_core::observer::{Activity, Event, IdAppend, MessageId, Outcome, SpanId};
 
 use super::current::CurrentRun;
 use super::injector::Trigger;
@@ -35,6 +35,8 @@ pub(super) struct Observations {
     leaders: BTreeMap<GroupId, BootId>,
     /// The consumer, the stream and the producer of each subscription so far.
     subscriptions: BTreeSet<(NodeIndex, StreamId, PeerId)>,
+    /// The first append of each message id.
+    first_appends: BTreeMap<MessageId, IdAppend>,
 }
 
 /// A digest of the name of a group.
@@ -133,6 +135,7 @@ impl RunState {
                 })
             }
             Event::MessagesMissed(_) => None,
+            Event::IdAppended(append) => Some(seen.id_appended(append)),
         };
         self.observations.milestones.extend(milestone);
     }
@@ -146,7 +149,7 @@ impl RunState {
         let (open, milestone) = match activity {
             Activity::Leadership { group, .. } => return Some(self.elected(host, group)),
             Activity::Query(_) => return None,
-            Activity::Command(group) => {
+            Activity::Command { group, .. } => {
                 let now = self.current_time();
                 let group = digest(group);
                 self.observations.write_started(host, now, group);
@@ -187,6 +190,18 @@ impl Observations {
             OpenActivity::Lease(holder, ttl) => Some((holder, ttl)),
             _ => None,
         })
+    }
+
+    fn id_appended(&mut self, append: IdAppend) -> Milestone {
+        let first = self.first_appends.entry(append.id).or_insert(append);
+        // Each member reports the first append. A log that has lost its state can also append an id
+        // again within the window.
+        let age = append.elapsed.saturating_sub(first.elapsed);
+        if append.offset != first.offset && age >= append.window {
+            Milestone::ExpiredId
+        } else {
+            Milestone::AppendWithId
+        }
     }
 
     /// Learns which writes are followed by another write, and reports the start of such a write.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smalti_core::buggify::BuggifyTarget;
 
 use super::current::CurrentRun;
 use crate::NodeIndex;
@@ -95,8 +96,17 @@ pub fn operation_enabled(operation: impl fmt::Display) -> bool {
 }
 
 /// Records that the buggify point `name` fires, unless shrinking skips it.
-pub(super) fn buggify_enabled(name: &str) -> bool {
-    request(Some(digest(name)), &format_args!("buggify: {name}"))
+///
+/// Only the description includes `target`, so that shrinking can skip a point in all groups
+/// together.
+pub(super) fn buggify_enabled(name: &str, target: BuggifyTarget<'_>) -> bool {
+    let field = |key, value: Option<&str>| {
+        value.map_or_else(String::new, |value| format!(" {key}={value}"))
+    };
+    let group = field("group", target.group);
+    let operation = field("operation", target.operation);
+    let text = format!("buggify: {name}{group}{operation}");
+    request(Some(digest(name)), &text)
 }
 
 fn request(point: Option<u64>, operation: &dyn fmt::Display) -> bool {

@@ -13,6 +13,7 @@ use super::simulation::{AppResult, LocalFuture, Simulation};
 use super::state::Run;
 use super::workload::AnyWorkload;
 use crate::faults::FaultPlan;
+use crate::intercept::reset_clock_reads;
 use crate::rng::chance;
 use crate::time::SimTime;
 
@@ -268,6 +269,7 @@ impl<'a> Phases<'a> {
         let mut context = Context::from_waker(Waker::noop());
         let mut index = 0;
         while let Some((workload, future)) = self.running.get_mut(index) {
+            reset_clock_reads();
             match future.as_mut().poll(&mut context) {
                 Poll::Pending => index += 1,
                 Poll::Ready(Ok(())) => drop(self.running.remove(index)),

@@ -34,7 +34,9 @@ use super::wire::Wire;
 use crate::disk::SimDisk;
 use crate::faults::layer::FaultLayer;
 use crate::faults::{Fault, FaultPlan, FaultSchedule, LinkFaults};
-use crate::intercept::{Clocks, ClocksGuard, SeededRandomness, print_notice_once};
+use crate::intercept::{
+    ClockLoop, Clocks, ClocksGuard, SeededRandomness, print_notice_once, reset_clock_reads,
+};
 use crate::rng::Streams;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::{EventKind, Trace};
@@ -202,13 +204,30 @@ impl<'a> ActiveRun<'a> {
     }
 
     fn run_to_end(&mut self) -> Result<(), Cause> {
-        while !self.step()? {}
+        loop {
+            let has_finished = self.step();
+            // Any other failure of this step may be a result of the clocks that have ended a loop.
+            self.check_clock_loop()?;
+            if has_finished? {
+                break;
+            }
+        }
         let state = self.run.lock();
         let has_run = |host: &HostState| host.replica.is_some() && host.executor.is_some();
         match self.simulation.workloads.unused_process() {
             Some(reason) if !state.hosts.iter().any(has_run) => Err(Cause::Setup(reason)),
             _ => Ok(()),
         }
+    }
+
+    fn check_clock_loop(&self) -> Result<(), Cause> {
+        let Some(found) = ClockLoop::found() else {
+            return Ok(());
+        };
+        let state = self.run.lock();
+        let node = found.executor.and_then(|id| state.host_of_executor(id));
+        let host = node.map(|node| state.host(node).name.to_string());
+        Err(Cause::ClockLoop { host })
     }
 
     fn end(mut self, result: Result<(), Cause>) -> Result<Report, SimulationError> {
@@ -255,6 +274,7 @@ impl<'a> ActiveRun<'a> {
         });
         drop(clocks);
         without_logging(|| drop(self));
+        ClockLoop::clear();
         match result {
             Ok(()) => Ok(report),
             Err(cause) => Err(SimulationError {
@@ -278,6 +298,7 @@ impl<'a> ActiveRun<'a> {
         self.run_workloads()?;
         self.run_script()?;
         self.run.lock().supervise_terminations();
+        self.run.lock().restart_exited_replicas();
         let actions = std::mem::take(&mut self.run.lock().actions);
         for (node, action) in actions {
             self.execute_action(node, action);
@@ -363,6 +384,7 @@ impl<'a> ActiveRun<'a> {
 
     fn run_script(&mut self) -> Result<(), Cause> {
         if let Some(script) = &mut self.script {
+            reset_clock_reads();
             let mut context = Context::from_waker(Waker::noop());
             let poll = AssertUnwindSafe(|| script.as_mut().poll(&mut context));
             match std::panic::catch_unwind(poll) {

@@ -26,6 +26,7 @@ use super::state::{BootId, Run};
 use super::waiting::sleep;
 use super::{deployment, quic, stores};
 use crate::hasher::digest;
+use crate::intercept::reset_clock_reads;
 use crate::time::{SimTime, whole_millis};
 use crate::trace::EventKind;
 
@@ -312,6 +313,7 @@ impl<F: Future + Unpin> Future for HostTask<F> {
             *turn = None;
         }
         let _cached_time = CachedTime::enter(now);
+        reset_clock_reads();
         Pin::new(task).poll(cx)
     }
 }

@@ -19,7 +19,7 @@ use super::determinism::CRATES_TABLE;
 use super::{CurrentRun, SCRIPT, Simulation};
 use crate::NodeIndex;
 use crate::interrupt::{lock, print_uncaptured};
-use crate::isolation::child;
+use crate::isolation::{child, threads};
 use crate::time::SimTime;
 
 /// The interval between two samples. It drops to `INTERVAL_MIN` while rounds are being counted.
@@ -165,10 +165,12 @@ impl Watchdog {
         let hosts = simulation.hosts.iter().map(|host| host.name.clone());
         let hosts: Vec<_> = hosts.collect();
         let observed = probe.clone();
-        std::thread::Builder::new()
-            .name("watchdog".to_owned())
-            .spawn(move || observe(&observed, &stopped, &run, &hosts))
-            .expect("failed to start the watchdog thread");
+        threads::exempt(|| {
+            std::thread::Builder::new()
+                .name("watchdog".to_owned())
+                .spawn(move || observe(&observed, &stopped, &run, &hosts))
+                .expect("failed to start the watchdog thread");
+        });
         Self {
             probe,
             _running: running,
@@ -190,6 +192,8 @@ fn observe(probe: &ProgressProbe, stopped: &Receiver<Infallible>, run: &str, hos
         let sample = probe.sample();
         if is_child && !sample.is_in_step_of(watch.last) {
             child::report_progress(sample.describe(hosts));
+            // A thread of `spawn_blocking` exits after ten idle seconds.
+            threads::sample();
         }
         let report = |blocked: Duration, consequence: &str| {
             let hang = describe_hang(&sample.describe(hosts), blocked);

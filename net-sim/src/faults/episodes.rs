@@ -1,5 +1,7 @@
 //! Groups each fault with its repair, so that no schedule contains one without the other.
 
+use std::collections::BTreeMap;
+
 use super::{Fault, FaultEvent, FaultSchedule};
 use crate::NodeIndex;
 
@@ -67,6 +69,22 @@ struct OpenEpisode<'a> {
 }
 
 impl FaultSchedule {
+    /// Returns the number of faults. A fault and its repair count as one.
+    pub(crate) fn fault_count(&self) -> usize {
+        let mut offsets = BTreeMap::<NodeIndex, i64>::new();
+        let is_fault = |event: &&FaultEvent| match event.fault {
+            Fault::Links(links) | Fault::Path(_, _, links) => links != self.links,
+            // The repair of a wall clock is the jump that cancels the earlier jumps.
+            Fault::Jump(node, micros) => {
+                let offset = offsets.entry(node).or_default();
+                *offset = offset.saturating_add(micros);
+                *offset != 0
+            }
+            _ => event.is_disruptive(),
+        };
+        self.events.iter().filter(is_fault).count()
+    }
+
     /// Returns, for each event, the index of the first event of its episode.
     ///
     /// An episode lasts from a fault until its component is healthy again, and includes the faults
@@ -127,6 +145,29 @@ mod tests {
     use super::*;
     use crate::faults::LinkFaults;
     use crate::time::SimTime;
+
+    #[test]
+    fn a_fault_and_its_repair_count_as_one() {
+        let [a, b] = [0, 1].map(NodeIndex);
+        let slow = LinkFaults::constant(Duration::from_millis(1));
+        let normal = LinkFaults::default();
+        let pairs = [
+            [Fault::Crash(a), Fault::Restart(a)],
+            [Fault::Partition(vec![a], vec![b]), Fault::RepairAll],
+            [Fault::Jump(a, 5), Fault::Jump(a, -5)],
+            [Fault::Path(a, b, slow), Fault::Path(a, b, normal)],
+            [Fault::Links(slow), Fault::Links(normal)],
+            [Fault::Buggify(true), Fault::Buggify(false)],
+        ];
+        let at = SimTime::from(Duration::from_secs(1));
+        for pair in pairs {
+            let events = pair.map(|fault| FaultEvent { at, fault });
+            let count = |events: &[FaultEvent]| FaultSchedule::from_recorded(events).fault_count();
+            assert_eq!(count(&events[..1]), 1, "{events:?}");
+            assert_eq!(count(&events), 1, "{events:?}");
+            assert_eq!(count(&[events.clone(), events].concat()), 2);
+        }
+    }
 
     #[test]
     fn repair_is_grouped_with_its_fault() {

@@ -16,6 +16,7 @@
     allow(dead_code, reason = "only `symbols` reads the state")
 )]
 
+mod clock_loop;
 mod notice;
 #[cfg(any(
     all(
@@ -27,12 +28,21 @@ mod notice;
     all(feature = "intercept-macos", target_os = "macos")
 ))]
 mod symbols;
+#[cfg(test)]
+#[cfg(all(
+    feature = "intercept",
+    target_os = "linux",
+    target_env = "gnu",
+    target_pointer_width = "64"
+))]
+mod tests;
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use rand::Rng;
 
+pub(crate) use self::clock_loop::{ClockLoop, reset_clock_reads};
 pub(crate) use self::notice::print_notice_once;
 use crate::clock::NodeClock;
 use crate::cluster::try_now;
@@ -52,6 +62,7 @@ thread_local! {
 /// The readings of the two clocks of a machine.
 #[derive(Clone, Copy)]
 pub(crate) struct Readings {
+    /// This clock does not drift, because applications convert its readings to tokio's deadlines.
     pub(crate) monotonic: Duration,
     /// The time since the Unix epoch.
     wall: Duration,
@@ -60,8 +71,15 @@ pub(crate) struct Readings {
 impl Readings {
     pub(crate) fn of(clock: &NodeClock, now: SimTime) -> Self {
         Self {
-            monotonic: UPTIME + Duration::from_nanos(clock.count(now)),
+            monotonic: UPTIME + Duration::from_nanos(now.as_nanos()),
             wall: Duration::from_micros(clock.wall(now).as_micros()),
+        }
+    }
+
+    fn advanced_by(self, duration: Duration) -> Self {
+        Self {
+            monotonic: self.monotonic + duration,
+            wall: self.wall + duration,
         }
     }
 }
@@ -83,6 +101,7 @@ impl Clocks {
 
     /// Replaces the clocks of this thread until the guard is dropped.
     pub(crate) fn enter(self) -> ClocksGuard {
+        reset_clock_reads();
         ClocksGuard(CLOCKS.replace(Some(self)))
     }
 }
@@ -115,11 +134,16 @@ impl Drop for SeededRandomness {
 /// Returns the simulated readings, or `None` if the caller must read the real clocks.
 fn readings() -> Option<Readings> {
     match CLOCKS.get()? {
-        Clocks::Fixed(readings) => Some(readings),
+        Clocks::Fixed(readings) => Some(readings.advanced_by(clock_loop::count_read(None))),
         Clocks::Host(clock, started_at) => {
             // Outside a task, tokio measures its busy time, from which the watchdog detects loops.
-            tokio::task::try_id()?;
-            Some(Readings::of(&clock, try_now().unwrap_or(started_at)))
+            let Some(task) = tokio::task::try_id() else {
+                // Stable tokio has no hook for polls, but it does this between any two rounds.
+                reset_clock_reads();
+                return None;
+            };
+            let readings = Readings::of(&clock, try_now().unwrap_or(started_at));
+            Some(readings.advanced_by(clock_loop::count_read(Some(task))))
         }
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod child;
 pub(crate) mod parent;
+pub(crate) mod threads;
 
 use std::thread;
 

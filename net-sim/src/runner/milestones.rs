@@ -20,6 +20,8 @@ pub(crate) enum Milestone {
     Call,
     /// A consumer subscribed to a producer.
     Subscription,
+    /// A message with an id was appended to a log.
+    AppendWithId,
     /// A leader was replaced because it had crashed, or was paused or partitioned.
     Failover,
     QuorumLoss,
@@ -34,6 +36,8 @@ pub(crate) enum Milestone {
     UnknownCall,
     /// A consumer subscribed to the same producer again.
     Resubscription,
+    /// A log appended an id again, because its duplicate window had ended.
+    ExpiredId,
 }
 
 /// An event that a test should cause if the application uses a certain feature.
@@ -45,7 +49,7 @@ struct Expected {
     advice: &'static str,
 }
 
-const EXPECTED: [Expected; 8] = [
+const EXPECTED: [Expected; 9] = [
     Expected {
         event: Milestone::Failover,
         feature: Milestone::Election,
@@ -93,6 +97,13 @@ const EXPECTED: [Expected; 8] = [
         feature: Milestone::Subscription,
         name: "resubscription",
         advice: "restart a consumer, or partition it for more than 10 s",
+    },
+    Expected {
+        event: Milestone::ExpiredId,
+        feature: Milestone::AppendWithId,
+        name: "id repeated after the duplicate window",
+        advice: "delay a retry with an outage that exceeds the window (default 120 s), or shorten \
+                 the window (`Retention::expire_ids_after`)",
     },
 ];
 
@@ -142,9 +153,10 @@ mod tests {
 
     use smalti_core::Network;
     use smalti_core::leases::Leases;
+    use smalti_core::logs::{Log, Retention};
 
     use super::*;
-    use crate::{AppResult, Control, Simulation};
+    use crate::{AppResult, Control, Simulation, sleep};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -180,6 +192,41 @@ mod tests {
         milestones.summary("test", 1).unwrap()
     }
 
+    /// Returns the summary of a run that appends an id to the log `orders`, and after `pause` to
+    /// the log `second`. The duplicate window is 2 s.
+    fn summary_of_repeated_id(pause: Duration, second: &'static str) -> String {
+        let simulation = Simulation::new(1).host("a", move |network| async move {
+            let retention = Retention::default().expire_ids_after(2 * SECOND);
+            let open = |name: &'static str| {
+                let log = Log::<()>::builder(&network, name);
+                log.with_retention(retention).online_writer()
+            };
+            let first = open("orders").await?;
+            let second = open(second).await?;
+            first.append_with_id("request", ()).await?;
+            sleep(pause).await;
+            second.append_with_id("request", ()).await?;
+            Ok(())
+        });
+        let mut milestones = Milestones::default();
+        milestones.add(&simulation.run().unwrap().milestones);
+        milestones.summary("test", 1).unwrap()
+    }
+
+    #[test]
+    fn the_duplicate_window_is_covered_only_if_a_log_receives_an_id_again_after_it() {
+        let event = "id repeated after the duplicate window";
+        let late = summary_of_repeated_id(3 * SECOND, "orders");
+        assert!(late.contains(&format!("{event} in 1")), "{late}");
+        for summary in [
+            summary_of_repeated_id(SECOND, "orders"),
+            summary_of_repeated_id(3 * SECOND, "invoices"),
+        ] {
+            assert!(summary.contains(&format!("\n  no {event}: ")), "{summary}");
+            assert!(summary.contains("expire_ids_after"), "{summary}");
+        }
+    }
+
     #[test]
     #[ignore = "slow; runs in the long tier"]
     fn missing_events_are_named_only_for_features_that_were_used() {
@@ -188,6 +235,7 @@ mod tests {
             assert!(summary.contains(&format!("\n  no {event}: ")), "{summary}");
         }
         assert!(!summary.contains("call") && !summary.contains("subscription"));
+        assert!(!summary.contains("duplicate window"), "{summary}");
         assert_eq!(Milestones::default().summary("test", 1), None);
     }
 

@@ -31,7 +31,7 @@ pub struct ShrunkRun {
     pub operations: BTreeSet<OperationId>,
     /// The cause of the failure of the shrunk run.
     pub cause: String,
-    /// The number of faults in the original run.
+    /// The number of faults in the original run. A fault and its repair count as one.
     pub faults_before: usize,
     /// The number of operations in the original run.
     pub operations_before: usize,
@@ -75,7 +75,7 @@ pub(crate) fn search(
         is_exhausted,
         kind: kind_of(&cause),
         found: ShrunkRun {
-            faults_before: faults.events.len(),
+            faults_before: faults.fault_count(),
             faults,
             operations_before: original.operations.len(),
             operations: original.operations.iter().copied().collect(),

@@ -149,7 +149,7 @@ fn is_instant(event: &FaultEvent) -> bool {
 const fn failed_host(cause: &Cause) -> Option<&String> {
     match cause {
         Cause::App { host, .. } | Cause::BusyLoop { host } => Some(host),
-        Cause::Panic { host, .. } => host.as_ref(),
+        Cause::Panic { host, .. } | Cause::ClockLoop { host } => host.as_ref(),
         _ => None,
     }
 }

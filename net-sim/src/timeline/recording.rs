@@ -115,7 +115,7 @@ impl Recording {
                 return;
             }
             Event::Ended(span, outcome) => return self.end(now, span, outcome),
-            Event::State(_) => return,
+            Event::State(_) | Event::IdAppended(_) => return,
             Event::Sent(stream) => (TimelineItemKind::Send, format!("send {}", stream.label())),
             Event::SnapshotRestored => (TimelineItemKind::Event, "snapshot restored".to_owned()),
             Event::QuorumLost(group) => (TimelineItemKind::Event, format!("{group} lost quorum")),
@@ -237,7 +237,9 @@ fn describe(activity: Activity<'_>) -> (TimelineItemKind, String) {
             TimelineItemKind::Lease,
             format!("lease of {}", leases.label()),
         ),
-        Activity::Command(group) => (TimelineItemKind::Request, format!("write {group}")),
+        Activity::Command { group, operation } => {
+            (TimelineItemKind::Request, format!("{operation} {group}"))
+        }
         Activity::Query(group) => (TimelineItemKind::Request, format!("read {group}")),
         Activity::Call(function) => (
             TimelineItemKind::Request,

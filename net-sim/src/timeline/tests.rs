@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use smalti_core::collections::Map;
+use smalti_core::logs::Log;
 use smalti_core::{Network, StoreId, unique_id};
 
 use super::log::Source;
@@ -118,7 +119,7 @@ fn requests_last_from_invocation_to_result() {
     let writes = timeline
         .items
         .iter()
-        .filter(|item| item.label == "write stock");
+        .filter(|item| item.label == "insert stock");
     let writes: Vec<_> = writes
         .filter(|item| item.start >= SimTime::from(3 * SECOND))
         .collect();
@@ -139,6 +140,23 @@ fn requests_last_from_invocation_to_result() {
         leaders[0].3.starts_with("leads stock, term "),
         "{leaders:?}"
     );
+}
+
+#[test]
+fn the_operations_of_a_log_are_labelled() {
+    let simulation = Simulation::new(1).host("ann", |network| async move {
+        let log = Log::<()>::builder(&network, "orders");
+        let log = log.online_writer().await?;
+        let mut worker = log.consumer_group("billing").join().await?;
+        log.append_with_id("request", ()).await?;
+        worker.recv().await?.ack().await?;
+        Err("only a failure has a timeline".into())
+    });
+    let timeline = record(&simulation);
+    let requests = items(&timeline, TimelineItemKind::Request);
+    for label in ["join orders", "append_with_id orders", "ack orders"] {
+        assert!(requests.iter().any(|it| it.3 == label), "{requests:?}");
+    }
 }
 
 #[test]

@@ -339,7 +339,7 @@ impl GroupAdmin {
             .send(
                 retention.command(),
                 1,
-                SendOptions::new(SendMode::CancelSafe),
+                SendOptions::new(SendMode::CancelSafe, "set_retention"),
             )
             .await;
         let outcomes = outcomes.ok_or_else(|| CommandError::Stopped {

@@ -261,6 +261,7 @@ impl Groups {
         let event = Event::Execute {
             term: None,
             commands,
+            operation: "admin_command",
             // Few such commands are in flight, so they are not charged to the application's budget.
             cost: 0,
             reply,

@@ -45,6 +45,8 @@ pub(in crate::groups) enum SendMode {
 #[derive(Clone, Copy)]
 pub(in crate::groups) struct SendOptions {
     pub(in crate::groups) mode: SendMode,
+    /// The name of the operation in the simulator's reports, which is usually that of the method.
+    pub(in crate::groups) operation: &'static str,
     /// The only term in which the commands may be applied.
     pub(in crate::groups) term: Option<Term>,
     /// The part of the command timeout that has already passed.
@@ -52,9 +54,10 @@ pub(in crate::groups) struct SendOptions {
 }
 
 impl SendOptions {
-    pub(in crate::groups) const fn new(mode: SendMode) -> Self {
+    pub(in crate::groups) const fn new(mode: SendMode, operation: &'static str) -> Self {
         Self {
             mode,
+            operation,
             term: None,
             spent: Duration::ZERO,
         }
@@ -98,13 +101,20 @@ impl Deref for CommandSender {
 
 impl CommandSender {
     /// Executes a command that `C` encodes. `C` must match the group's state.
-    pub(crate) async fn execute<C: CommandCodec>(&self, command: C::Command) -> ExecuteResult<C> {
-        self.execute_after::<C>(command, Duration::ZERO).await
+    /// The simulator labels the command with `operation`.
+    pub(crate) async fn execute<C: CommandCodec>(
+        &self,
+        operation: &'static str,
+        command: C::Command,
+    ) -> ExecuteResult<C> {
+        self.execute_after::<C>(operation, command, Duration::ZERO)
+            .await
     }
 
     /// Executes a command for an operation that has already `spent` a part of the command timeout.
     pub(crate) async fn execute_after<C: CommandCodec>(
         &self,
+        operation: &'static str,
         command: C::Command,
         spent: Duration,
     ) -> ExecuteResult<C> {
@@ -112,7 +122,7 @@ impl CommandSender {
         let executed = async {
             let options = SendOptions {
                 spent,
-                ..SendOptions::new(SendMode::Ordered)
+                ..SendOptions::new(SendMode::Ordered, operation)
             };
             let pending = Submitted::<C>::feed(self, command, options).await?;
             pending.await
@@ -123,10 +133,11 @@ impl CommandSender {
     /// Executes commands that `C` encodes. `C` must match the group's state.
     pub(crate) async fn execute_many<C: CommandCodec>(
         &self,
+        operation: &'static str,
         commands: impl IntoIterator<Item = C::Command>,
     ) -> Vec<ExecuteResult<C>> {
         let span = tracing::debug_span!("execute", group = %self.name);
-        let pending = SubmittedMany::<C>::feed(self, commands);
+        let pending = SubmittedMany::<C>::feed(self, operation, commands);
         async { pending.await.await }.instrument(span).await
     }
 }
@@ -235,6 +246,7 @@ impl CommandQueue {
         let (reply, answer) = oneshot::channel();
         let event = Event::Execute {
             commands,
+            operation: options.operation,
             term: options.term,
             cost,
             reply,

@@ -193,7 +193,9 @@ impl<M: StateMachine> Group<M> {
         &self,
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
-        self.commands().execute::<Adapter<M>>(command).await
+        self.commands()
+            .execute::<Adapter<M>>("execute", command)
+            .await
     }
 
     /// Executes a command only if this node is the leader of `term`.
@@ -239,7 +241,7 @@ impl<M: StateMachine> Group<M> {
         let commands = self.commands();
         let options = SendOptions {
             term: Some(term),
-            ..SendOptions::new(SendMode::Ordered)
+            ..SendOptions::new(SendMode::Ordered, "execute_in_term")
         };
         let pending = Submitted::<Adapter<M>>::feed(&commands, command, options);
         async { pending.await?.await }.instrument(span).await
@@ -274,7 +276,9 @@ impl<M: StateMachine> Group<M> {
         &self,
         commands: impl IntoIterator<Item = M::Command>,
     ) -> Vec<Result<Executed<M::Output>, CommandError<M::Command>>> {
-        self.commands().execute_many::<Adapter<M>>(commands).await
+        self.commands()
+            .execute_many::<Adapter<M>>("execute_many", commands)
+            .await
     }
 
     /// Submits a command, and returns a future for its result.
@@ -309,7 +313,7 @@ impl<M: StateMachine> Group<M> {
         Submitted::feed(
             &self.commands(),
             command,
-            SendOptions::new(SendMode::CancelSafe),
+            SendOptions::new(SendMode::CancelSafe, "feed"),
         )
         .await
         .map(Pending)
@@ -342,7 +346,7 @@ impl<M: StateMachine> Group<M> {
         commands: impl IntoIterator<Item = M::Command>,
     ) -> PendingMany<M> {
         cooperate().await;
-        PendingMany(SubmittedMany::feed(&self.commands(), commands).await)
+        PendingMany(SubmittedMany::feed(&self.commands(), "feed_many", commands).await)
     }
 
     /// Runs a read-only query on this node's replica of the state machine.

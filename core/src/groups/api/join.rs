@@ -401,7 +401,8 @@ impl JoinOptions {
             }),
         };
         let variation = node.tasks.runtime().variation();
-        let mut state = GuardedState::new(replica.state, &variation).skipping(self.skipped.clone());
+        let mut state = GuardedState::new(self.name_of(group), replica.state, &variation)
+            .skipping(self.skipped.clone());
         if let Some(generation) = recovered.as_ref().and_then(|it| it.hard_state.generation) {
             state = state.skipping(node.skipped.of(group, generation).await);
         }

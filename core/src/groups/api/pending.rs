@@ -188,7 +188,10 @@ impl<C: CommandCodec> Submitted<C> {
         command: C::Command,
         mut options: SendOptions,
     ) -> Result<Self, CommandError<C::Command>> {
-        let mut span = Span::start(Activity::Command(&group.name));
+        let mut span = Span::start(Activity::Command {
+            group: &group.name,
+            operation: options.operation,
+        });
         let ready = group.wait_for_voters().await;
         options.spent += ready.clone().unwrap_or_default();
         let mut commands = CommandsBuilder::default();
@@ -290,13 +293,17 @@ impl<C: CommandCodec> SubmittedMany<C> {
     /// See [`Group::feed_many`](crate::groups::Group::feed_many).
     pub(super) async fn feed(
         group: &CommandSender,
+        operation: &'static str,
         commands: impl IntoIterator<Item = C::Command>,
     ) -> Self {
-        let span = Span::start(Activity::Command(&group.name));
+        let span = Span::start(Activity::Command {
+            group: &group.name,
+            operation,
+        });
         let ready = group.wait_for_voters().await;
         let options = SendOptions {
             spent: ready.clone().unwrap_or_default(),
-            ..SendOptions::new(SendMode::Ordered)
+            ..SendOptions::new(SendMode::Ordered, operation)
         };
         let commands = commands.into_iter();
         let count = commands.size_hint().0;

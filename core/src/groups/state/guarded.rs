@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
-use smalti_base::text::DisplayText;
+use smalti_base::text::{DisplayText, Name};
 use smalti_base::value;
 use smalti_consensus::{
     ApplyContext, CHUNK_LEN, ChunkReader, ChunkStream, FrozenState, Index, OutputsBuilder,
@@ -28,6 +28,7 @@ type FailureCell = Arc<OnceLock<Stopped>>;
 
 /// A state whose methods may run application code. A panic stops this state, but not the node.
 pub(in crate::groups) struct GuardedState {
+    group: Name,
     state: Box<dyn ReplicatedState>,
     /// The log entries that an operator has told the members to skip.
     skipped: BTreeSet<Position>,
@@ -45,8 +46,13 @@ pub(in crate::groups) struct GuardedState {
 }
 
 impl GuardedState {
-    pub(in crate::groups) fn new(state: Box<dyn ReplicatedState>, variation: &Variation) -> Self {
+    pub(in crate::groups) fn new(
+        group: Name,
+        state: Box<dyn ReplicatedState>,
+        variation: &Variation,
+    ) -> Self {
         Self {
+            group,
             state,
             skipped: BTreeSet::new(),
             short_chunk_len: variation.chunk_len,
@@ -177,7 +183,8 @@ impl ReplicatedState for GuardedState {
             commands.for_each(|_| push_refusal(outputs));
             return;
         }
-        if self.latest != Some(context.index) && BuggifyPoint::SnapshotRestore.fires() {
+        if self.latest != Some(context.index) && BuggifyPoint::SnapshotRestore.fires_in(&self.group)
+        {
             self.restore_own_snapshot();
         }
         let poisoned = |reason| Stopped::Poisoned { entry, reason };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::{CallId, Outcome, Version};
 use tokio::sync::Semaphore;
@@ -72,6 +73,7 @@ impl Outcomes {
 /// The pending calls of one group on this node, numbered in order of arrival.
 #[derive(Debug)]
 pub(in crate::groups) struct PendingCalls {
+    group: Name,
     next: u64,
     /// Ordered by the number of the first call. An answered request stays in the queue until all
     /// earlier requests are answered.
@@ -85,6 +87,7 @@ pub(in crate::groups) struct PendingCalls {
 /// Calls that were submitted together, and are answered together.
 #[derive(Debug)]
 struct CallRequest {
+    operation: &'static str,
     first: u64,
     outcomes: Outcomes,
     /// The number of budget permits that the request holds.
@@ -124,8 +127,9 @@ impl CallRequest {
 }
 
 impl PendingCalls {
-    pub(in crate::groups) const fn new(budget: Arc<Semaphore>) -> Self {
+    pub(in crate::groups) const fn new(group: Name, budget: Arc<Semaphore>) -> Self {
         Self {
+            group,
             next: 0,
             requests: VecDeque::new(),
             deadlines: BTreeSet::new(),
@@ -138,6 +142,7 @@ impl PendingCalls {
     /// and are answered without an outcome after twice that time.
     pub(in crate::groups) fn open(
         &mut self,
+        operation: &'static str,
         sent: Instant,
         timeout: Duration,
         count: usize,
@@ -148,6 +153,7 @@ impl PendingCalls {
         self.next += count as u64;
         self.deadlines.insert((sent + timeout, first));
         self.requests.push_back(CallRequest {
+            operation,
             first,
             outcomes: Outcomes::default(),
             cost,
@@ -185,7 +191,8 @@ impl PendingCalls {
         request.open = request.open.saturating_sub(ended);
         request.outcomes.0.push(known);
         if request.open == 0 {
-            if is_applied && BuggifyPoint::UnknownApplied.fires() {
+            if is_applied && BuggifyPoint::UnknownApplied.fires_for(&self.group, request.operation)
+            {
                 request.outcomes = Outcomes::default();
             }
             request.answer(&self.budget);
@@ -245,7 +252,7 @@ mod tests {
     use super::*;
 
     fn calls() -> PendingCalls {
-        PendingCalls::new(Arc::new(Semaphore::new(0)))
+        PendingCalls::new("group".into(), Arc::new(Semaphore::new(0)))
     }
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -257,7 +264,7 @@ mod tests {
     ) -> (Vec<CallId>, oneshot::ReplyReceiver<Outcomes>) {
         let (reply, answer) = oneshot::channel();
         let now = Instant::ZERO + SECOND * at as u32;
-        let first = calls.open(now, SECOND, count, count, reply).0;
+        let first = calls.open("execute", now, SECOND, count, count, reply).0;
         ((first..first + count as u64).map(CallId).collect(), answer)
     }
 
@@ -351,7 +358,7 @@ mod tests {
     fn a_later_request_with_a_shorter_timeout_times_out_first() {
         let mut calls = calls();
         let now = Instant::ZERO;
-        let slow = calls.open(now, 10 * SECOND, 1, 1, oneshot::channel().0);
+        let slow = calls.open("execute", now, 10 * SECOND, 1, 1, oneshot::channel().0);
         let (fast, _answer) = open(&mut calls, 0, 1);
         assert_eq!(calls.handle_timeout(now + SECOND), fast);
         assert_eq!(calls.handle_timeout(now + 2 * SECOND), []);

@@ -40,6 +40,8 @@ pub(in crate::groups) enum Event {
     Creation(GroupOutput),
     Execute {
         commands: Commands,
+        /// The name of the operation in the simulator's reports.
+        operation: &'static str,
         /// The only term in which the commands may be applied.
         term: Option<Term>,
         /// The number of budget permits that the commands hold.

@@ -181,7 +181,7 @@ impl GroupWorker {
         let state = parts.machine.state().expect("no job has started");
         Self {
             signature: state.signature(),
-            calls: PendingCalls::new(parts.budget.clone()),
+            calls: PendingCalls::new(parts.name.clone(), parts.budget.clone()),
             jobs: Jobs::default(),
             lag: (Instant::ZERO, false),
             resumed_at: Instant::ZERO,
@@ -341,6 +341,7 @@ impl GroupWorker {
             }
             Event::Execute {
                 commands,
+                operation,
                 term,
                 cost,
                 reply,
@@ -348,10 +349,12 @@ impl GroupWorker {
                 timeout,
             } => {
                 let count = commands.count() as usize;
-                if let Some(outcome) = injected_failure(count) {
+                if let Some(outcome) = injected_failure(&self.parts.name, operation, count) {
                     return self.reject_commands(count, cost, reply, &outcome);
                 }
-                let first = self.calls.open(sent, timeout, count, cost, reply);
+                let first = self
+                    .calls
+                    .open(operation, sent, timeout, count, cost, reply);
                 match term {
                     Some(term) => Input::ExecuteInTerm(term, first, commands),
                     None => Input::ExecuteMany(first, commands),
@@ -445,7 +448,7 @@ impl GroupWorker {
             return false;
         }
         if now >= self.lag.0 + 2 * LAG {
-            self.lag = (now, BuggifyPoint::LaggingReplica.fires());
+            self.lag = (now, BuggifyPoint::LaggingReplica.fires_in(&self.parts.name));
         }
         self.lag.1 && now < self.lag.0 + LAG
     }
@@ -473,7 +476,9 @@ impl GroupWorker {
                 self.read(query, self.version());
             }
             Consistency::Weak => self.weak_reads.push(query),
-            Consistency::Strong if BuggifyPoint::Busy.fires() => query(Err(QueryError::Busy)),
+            Consistency::Strong if BuggifyPoint::Busy.fires_for(&self.parts.name, "read") => {
+                query(Err(QueryError::Busy));
+            }
             Consistency::Strong => {
                 let id = ReadId(self.next_read_id);
                 self.next_read_id += 1;
@@ -766,11 +771,11 @@ impl GroupWorker {
 }
 
 /// Returns the outcome with which a simulation fails `count` commands instead of submitting them.
-fn injected_failure(count: usize) -> Option<Outcome> {
-    if BuggifyPoint::Busy.fires() {
+fn injected_failure(group: &str, operation: &'static str, count: usize) -> Option<Outcome> {
+    if BuggifyPoint::Busy.fires_for(group, operation) {
         return Some(Outcome::Rejected(Rejection::Busy { waiting: count }));
     }
     BuggifyPoint::UnknownDropped
-        .fires()
+        .fires_for(group, operation)
         .then_some(Outcome::Unknown)
 }

@@ -18,6 +18,7 @@ mod stream_start;
 mod stream_topics;
 mod stream_types;
 mod streams;
+mod tcp_scenarios;
 pub(crate) mod threat_model;
 mod tickets;
 mod undisturbed_calls;

@@ -78,7 +78,7 @@ fn an_unmodified_service_replays_identically() {
 }
 
 #[test]
-fn the_clocks_drift_with_their_host_and_only_the_wall_clock_jumps() {
+fn only_the_wall_clock_drifts_and_jumps_with_its_host() {
     for has_tokio_timers in [true, false] {
         let mut simulation = Simulation::new(1).client("a", || async {
             assert_eq!(Instant::now(), tokio::time::Instant::now().into_std());
@@ -89,7 +89,7 @@ fn the_clocks_drift_with_their_host_and_only_the_wall_clock_jumps() {
             tokio::spawn(sleep(10 * SECOND)).await?;
             let elapsed = tokio::spawn(async move { (monotonic.elapsed(), wall.elapsed()) });
             let (monotonic, wall) = elapsed.await?;
-            assert_eq!((monotonic.as_millis(), wall?.as_millis()), (10_100, 70_100));
+            assert_eq!((monotonic.as_millis(), wall?.as_millis()), (10_000, 70_100));
             Ok(())
         });
         if !has_tokio_timers {

@@ -222,7 +222,7 @@ fn shrunk_liveness_failure_retains_its_hosts_and_the_faults_of_the_script() {
             control.eventually(SECOND * 30, "progress", is_done).await;
         })
     });
-    assert!(report.contains("shrunk to 2 of 2 faults"), "{report}");
+    assert!(report.contains("shrunk to 1 of 1 faults"), "{report}");
 }
 
 #[test]
@@ -333,4 +333,13 @@ fn interrupted_check_prints_progress_and_resume_hint() {
     });
     let line = "resume_hint was interrupted: 5 seeds passed; resume with SMALTI_SEEDS=5..100000\n";
     assert!(output.ends_with(line), "{output}");
+}
+
+#[test]
+fn a_test_that_has_run_no_seed_fails() {
+    let mut plan = plan(&[]).unwrap();
+    plan.batch.limit = Some(Duration::ZERO);
+    let runner = Runner::Threads(&fails_late);
+    let report = run_plan(&plan, 100, &Test::current(None), &runner).unwrap_err();
+    assert!(report.starts_with("no seed has run"), "{report}");
 }

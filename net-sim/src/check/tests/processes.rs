@@ -230,3 +230,40 @@ fn a_child_does_not_outlive_a_parent_that_is_killed() {
     parent.wait().unwrap();
     assert_eq!(child.read(&mut [0]).unwrap(), 0);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+#[expect(clippy::disallowed_methods, reason = "the applications start threads")]
+fn a_test_warns_once_if_its_runs_start_threads() {
+    const CASE: &str = "SMALTI_SIM_TEST_THREADS";
+    if std::env::var_os(CASE).is_some() {
+        return check_isolated(2, |seed| {
+            let simulation = Simulation::new(seed).client("alice", || async {
+                match std::env::var(CASE)?.as_str() {
+                    "permanent" => drop(std::thread::spawn(hang)),
+                    "blocking pool" => drop(tokio::task::spawn_blocking(|| ())),
+                    _ => {}
+                }
+                Ok(())
+            });
+            // The crash ends the threads of the blocking pool before the run ends.
+            simulation.script(|control| async move {
+                control.sleep(SECOND / 10).await;
+                control.crash("alice");
+                control.restart("alice");
+            })
+        });
+    }
+    for (case, warnings) in [("none", 0), ("permanent", 1), ("blocking pool", 1)] {
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", std::thread::current().name().unwrap()])
+            .env(CASE, case)
+            .env("SMALTI_REGRESSIONS", "off")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{case}: {output:?}");
+        let log = String::from_utf8_lossy(&output.stderr);
+        let found = log.matches("started a thread outside").count();
+        assert_eq!(found, warnings, "{case}: {log}");
+    }
+}

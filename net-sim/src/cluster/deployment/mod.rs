@@ -66,6 +66,7 @@ pub struct Deployment {
     bootstrap: Vec<String>,
     has_disks: bool,
     has_initial_wait: bool,
+    restarts_on_error: bool,
     configure: Configure,
     app: Box<dyn Fn(Network, Replica) -> LocalFuture<AppResult>>,
 }
@@ -97,8 +98,13 @@ pub(super) struct Settings {
 impl Deployment {
     /// Creates a deployment of three replicas that run `app`.
     ///
-    /// `app` is the `main` function of the process. If it returns `Ok`, the process exits and stays
-    /// down until the script starts it again. If it returns an error, the run fails.
+    /// `app` is the `main` function of the process. If it returns `Ok`, the process exits. If it
+    /// panics, the run fails. An error also fails the run, unless
+    /// [`restart_on_error`](Self::restart_on_error) is set.
+    ///
+    /// A process that exits without having received SIGTERM is restarted with the same address,
+    /// disk and revision. The backoff starts at 1 s and doubles up to 60 s. It is reset when a
+    /// process has run for 10 minutes, or when the script starts the replica.
     ///
     /// # Examples
     /// ```
@@ -130,6 +136,7 @@ impl Deployment {
             bootstrap: vec![name.to_owned()],
             has_disks: false,
             has_initial_wait: false,
+            restarts_on_error: false,
             configure: Box::new(|builder, _| builder),
             app: Box::new(move |network, replica| Box::pin(app(network, replica))),
         }
@@ -180,6 +187,28 @@ impl Deployment {
     /// set with [`configure`](Self::configure) always applies.
     pub const fn with_initial_bootstrap_wait(mut self) -> Self {
         self.has_initial_wait = true;
+        self
+    }
+
+    /// Treats an error of the application as an exit of its process, which is then
+    /// [restarted](Self::new). By default, an error fails the run.
+    ///
+    /// The error is logged. A panic, an error of a [workload](crate::Workload) and a failure to
+    /// build the node still fail the run.
+    ///
+    /// # Examples
+    /// ```
+    /// # use smalti::leases::Leases;
+    /// # use smalti_sim::Deployment;
+    /// let controller = Deployment::new("controller", |network, _| async move {
+    ///     let locks = Leases::<String>::builder(&network, "locks").online_writer().await?;
+    ///     locks.lock("leader".into()).await?.lost().await;
+    ///     Err("the leader lease is lost".into())
+    /// });
+    /// let controller = controller.restart_on_error();
+    /// ```
+    pub const fn restart_on_error(mut self) -> Self {
+        self.restarts_on_error = true;
         self
     }
 

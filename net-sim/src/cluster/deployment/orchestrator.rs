@@ -354,7 +354,8 @@ impl Orchestrator {
 
     /// Sends SIGTERM to the replicas and waits for them to exit, at most for the grace period.
     ///
-    /// Each replica loses its DNS record and its address when it exits.
+    /// Each replica loses its DNS record and its address when it exits. It stays down until the
+    /// script starts it, even if a restart was pending.
     ///
     /// # Examples
     /// ```no_run
@@ -369,7 +370,8 @@ impl Orchestrator {
 
     /// Kills the replicas, which lose all data that they have not synced to disk.
     ///
-    /// Like a crashed container, a killed replica retains its DNS record and its address.
+    /// Like a crashed container, a killed replica retains its DNS record and its address. It stays
+    /// down until the script starts it, even if a restart was pending.
     ///
     /// # Examples
     /// ```no_run

@@ -55,7 +55,8 @@ impl Replica {
 
     /// Returns the number of updates that had begun when this process started.
     ///
-    /// Use it to select the version of the application.
+    /// Use it to select the version of the application. A process that is restarted after an exit
+    /// retains the revision of its predecessor.
     #[must_use]
     pub const fn revision(&self) -> u32 {
         self.revision
@@ -212,12 +213,17 @@ pub(super) async fn run(
             }
         });
     }
-    smalti_core::select! {
-        result = (deployment.app)(network.clone(), replica.clone()) => result?,
+    let result = smalti_core::select! {
+        result = (deployment.app)(network.clone(), replica.clone()) => result,
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},
+    };
+    if let Err(error) = result {
+        if !deployment.restarts_on_error {
+            return Err(error);
+        }
+        tracing::info!(%error, "process exited with an error");
     }
-    run.lock().host_mut(node).has_exited = true;
-    run.lock().kill_replica(node);
+    run.lock().record_exit(node);
     // Never return. Returning would drop the node, and a dropped node notifies its peers. A real
     // process cannot do that after it has exited.
     std::future::pending().await

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -10,6 +11,14 @@ use super::dns::Answer;
 use crate::NodeIndex;
 use crate::cluster::state::{Run, RunState};
 use crate::time::SimTime;
+
+/// The delay before the first restart of a process that has exited. These three values are those of
+/// Kubernetes with the feature gate `ReduceDefaultCrashLoopBackOffDecay`. Its default maximum of
+/// five minutes would exceed the progress deadline.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// A process that has run for this long resets the backoff.
+const BACKOFF_RESET: Duration = Duration::from_secs(600);
 
 /// An action of the orchestrator on a host.
 ///
@@ -46,6 +55,11 @@ pub(in crate::cluster) struct ReplicaState {
     pub(super) is_published: bool,
     pub(super) process: Process,
     termination: Option<Termination>,
+    started_at: SimTime,
+    /// The delay between the next exit and its restart.
+    backoff: Duration,
+    /// The time at which the process restarts, if it has exited without SIGTERM.
+    restart_at: Option<SimTime>,
 }
 
 impl ReplicaState {
@@ -104,6 +118,9 @@ impl RunState {
             is_published: false,
             process: Process::default(),
             termination: None,
+            started_at: SimTime::ZERO,
+            backoff: BACKOFF_MIN,
+            restart_at: None,
         });
         let fleet = self.fleets.entry(settings.name.clone());
         let fleet = fleet.or_insert_with(|| Fleet {
@@ -140,16 +157,48 @@ impl RunState {
             return;
         }
         replica.revision = revision;
+        replica.backoff = BACKOFF_MIN;
         self.start_process(node);
     }
 
     fn start_process(&mut self, node: NodeIndex) {
+        let now = self.now;
         let replica = self.replica_mut(node);
         replica.is_scheduled = true;
         replica.is_published = true;
         replica.process = Process::default();
         replica.termination = None;
+        replica.started_at = now;
+        replica.restart_at = None;
         self.actions.push((node, HostAction::Start));
+    }
+
+    /// Ends a process whose application has returned, and schedules its restart unless it was
+    /// being stopped.
+    pub(super) fn record_exit(&mut self, node: NodeIndex) {
+        let now = self.now;
+        self.host_mut(node).has_exited = true;
+        self.kill_replica(node);
+        let replica = self.replica_mut(node);
+        if replica.is_terminating() {
+            return;
+        }
+        if now.since(replica.started_at) >= BACKOFF_RESET {
+            replica.backoff = BACKOFF_MIN;
+        }
+        replica.restart_at = Some(now + replica.backoff);
+        replica.backoff = BACKOFF_MAX.min(replica.backoff * 2);
+    }
+
+    /// Restarts the processes whose backoff has expired.
+    pub(in crate::cluster) fn restart_exited_replicas(&mut self) {
+        for node in (0..).map(NodeIndex).take(self.hosts.len()) {
+            let replica = self.host(node).replica.as_ref();
+            let restart_at = replica.and_then(|replica| replica.restart_at);
+            if restart_at.is_some_and(|at| self.now >= at) {
+                self.start_process(node);
+            }
+        }
     }
 
     /// Records that a host has crashed. If its process was shutting down, that process has exited.
@@ -205,8 +254,11 @@ impl RunState {
         current.filter_map(|node| Some((&*self.host(*node).name, self.not_ready(*node)?)))
     }
 
+    /// Kills the process, or cancels its pending restart.
     pub(super) fn kill_replica(&mut self, node: NodeIndex) {
-        if std::mem::take(&mut self.replica_mut(node).is_scheduled) {
+        let replica = self.replica_mut(node);
+        replica.restart_at = None;
+        if std::mem::take(&mut replica.is_scheduled) {
             self.actions.push((node, HostAction::Kill));
         }
     }
@@ -223,7 +275,9 @@ impl RunState {
     /// Returns why the replica is not ready, or `None` if it is ready.
     pub(super) fn not_ready(&self, node: NodeIndex) -> Option<&str> {
         let replica = self.replica(node);
-        if !replica.is_scheduled || self.host(node).fenced {
+        if replica.restart_at.is_some() {
+            Some("the process has exited and is waiting for its restart")
+        } else if !replica.is_scheduled || self.host(node).fenced {
             Some("the process is not running")
         } else if replica.process.is_terminating {
             Some("the process is terminating")

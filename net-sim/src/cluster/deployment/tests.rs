@@ -1,4 +1,4 @@
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use smalti_base::id::PeerId;
 
 use super::{Deployment, Orchestrator, resolve};
 use crate::cluster::state::BootId;
-use crate::{Control, Simulation, sleep};
+use crate::{AppResult, Control, Simulation, sleep};
 
 const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -236,4 +236,118 @@ fn the_error_names_the_replica_that_is_not_ready() {
             assert_eq!(error, expected);
         },
     );
+}
+
+/// The number of processes that have started.
+type Starts = Rc<Cell<usize>>;
+
+/// Returns one replica whose processes call `exit` after the next of `uptimes`, or on SIGTERM.
+fn exiting(starts: &Starts, uptimes: &'static [u64], exit: fn() -> AppResult) -> Deployment {
+    let starts = starts.clone();
+    let deployment = Deployment::new("shop", move |_, replica| {
+        let uptime = uptimes.get(starts.replace(starts.get() + 1));
+        async move {
+            match uptime {
+                Some(uptime) => sleep(seconds(*uptime)).await,
+                None => replica.terminated().await,
+            }
+            exit()
+        }
+    });
+    let deployment = deployment.replicas(1).max_hosts(1);
+    deployment.start_delay(Duration::ZERO)
+}
+
+/// Asserts the seconds between the starts of processes that exit after `uptimes`.
+fn assert_start_intervals(uptimes: &'static [u64], expected: &'static [u64]) {
+    let starts = Starts::default();
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.deployment(exiting(&starts, uptimes, || Ok(())));
+    let simulation = simulation.duration(seconds(900)).script(move |control| {
+        let starts = starts.clone();
+        async move {
+            control.wait_until(|| starts.get() == 1).await;
+            for (count, interval) in (2..).zip(expected) {
+                let previous = control.elapsed();
+                control.wait_until(|| starts.get() == count).await;
+                let elapsed = control.elapsed().saturating_sub(previous);
+                assert!(
+                    elapsed.abs_diff(seconds(*interval)) < seconds(1) / 2,
+                    "start {count} came after {elapsed:?}"
+                );
+            }
+            control.deployment("shop").ready().await.unwrap();
+        }
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn a_process_that_exits_is_restarted_with_an_exponential_backoff() {
+    assert_start_intervals(&[0; 8], &[1, 2, 4, 8, 16, 32, 60, 60]);
+}
+
+#[test]
+#[ignore = "slow; runs in the long tier"]
+fn a_process_that_runs_for_ten_minutes_resets_the_backoff() {
+    assert_start_intervals(&[0, 0, 601], &[1, 2, 602]);
+}
+
+#[test]
+fn an_error_fails_the_run_unless_it_is_permitted_and_a_panic_always_does() {
+    let run = |exit: fn() -> AppResult, adjust: fn(Deployment) -> Deployment| {
+        let deployment = adjust(exiting(&Starts::default(), &[0], exit));
+        let simulation = Simulation::new(1).deployment(deployment);
+        let simulation = simulation.script(|control| async move {
+            control.deployment("shop").ready().await.unwrap();
+        });
+        let result = simulation.run();
+        result.map(drop).map_err(|error| error.to_string())
+    };
+    let fail: fn() -> AppResult = || Err("lease lost".into());
+    assert_eq!(run(fail, Deployment::restart_on_error), Ok(()));
+    let error = run(fail, |it| it).unwrap_err();
+    assert!(error.contains("lease lost"), "{error}");
+    let error = run(|| panic!("a bug"), Deployment::restart_on_error).unwrap_err();
+    assert!(error.contains("a bug"), "{error}");
+}
+
+/// Calls `stop` half a second after the first start, and asserts that no other process starts.
+fn assert_stays_down(uptimes: &'static [u64], stop: impl AsyncFn(&Control) + Copy + 'static) {
+    let starts = Starts::default();
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.deployment(exiting(&starts, uptimes, || Ok(())));
+    let simulation = simulation.script(move |control| {
+        let starts = starts.clone();
+        async move {
+            control.wait_until(|| starts.get() == 1).await;
+            control.sleep(seconds(1) / 2).await;
+            stop(&control).await;
+            control.sleep(seconds(5)).await;
+            assert_eq!(starts.get(), 1);
+        }
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn stopping_or_killing_a_replica_cancels_its_restart() {
+    assert_stays_down(&[0], async |control: &Control| {
+        control.deployment("shop").stop("shop-0").await;
+    });
+    assert_stays_down(&[0], async |control: &Control| {
+        let shop = control.deployment("shop");
+        let node = control.nodes("shop-0")[0];
+        let reason = control.0.lock().not_ready(node).map(str::to_owned);
+        assert!(reason.unwrap().contains("waiting for its restart"));
+        shop.kill("shop-0");
+    });
+}
+
+#[test]
+fn a_process_that_exits_after_sigterm_is_not_restarted() {
+    assert_stays_down(&[], async |control: &Control| {
+        let node = control.nodes("shop-0")[0];
+        control.0.terminate_replica(node);
+    });
 }

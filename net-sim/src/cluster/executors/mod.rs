@@ -25,6 +25,7 @@ use super::state::Run;
 use super::watchdog::Watchdog;
 use crate::NodeIndex;
 use crate::intercept::{Clocks, Readings};
+use crate::isolation::threads;
 use crate::time::SimTime;
 
 /// Runs one host from its start until it crashes.
@@ -103,6 +104,8 @@ impl Executors {
         self.run.lock().wire.close_all(node);
         self.run.lock().select_sockets(node);
         if let Some(executor) = self.hosts[node.0 as usize].1.take() {
+            // The threads of `spawn_blocking` exit with their runtime.
+            threads::sample();
             // Destructors may spawn tasks or create timers, which requires a runtime.
             let runtime = executor.runtime().cloned();
             let _context = runtime.as_ref().map(Handle::enter);

@@ -58,6 +58,9 @@
 //! A socket must stay on the host that created it. Hosts have one IPv4 address and loopback.
 //! Packets leave and arrive between the steps of the simulation, which adds up to 20 ms to their
 //! latency. Application ports are separate from the port of the host's Smalti node.
+//!
+//! Unlike on Linux, a reset discards the data that the peer has not read yet. The chapter
+//! "Simulating HTTP and gRPC services" of the book lists the known differences.
 
 mod fabric;
 #[cfg(any(feature = "axum", feature = "hyper"))]

@@ -1,11 +1,12 @@
 //! Simulated TCP sockets.
 
-use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::{fmt, io};
 
-use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil_net::shim::tokio::net as stack;
 
 use super::fabric::RECEIVE_BUFFER;
@@ -53,16 +54,49 @@ impl TcpListener {
 /// A simulated TCP connection. See the [module](super) for an example.
 ///
 /// Use `tokio::io::split` to read and write in different tasks. Writes wait if the peer does not
-/// read; the buffers between the two ends hold at most 192 KiB.
-#[derive(Debug)]
-pub struct TcpStream(BufReader<stack::TcpStream>);
+/// read; the buffers between the two ends hold at most 128 KiB.
+///
+/// Dropping a stream that has unread data resets the connection. The first read or write that
+/// notices a reset fails with `ConnectionReset`. Later reads return the end of the stream, and
+/// later writes fail with `BrokenPipe`.
+pub struct TcpStream {
+    stream: stack::TcpStream,
+    /// A copy of the first bytes of the stack's receive buffer.
+    ///
+    /// `turmoil-net` reopens a closed receive window only if a single read takes half of that
+    /// buffer, and it sends no window probes, so small reads would stall the connection. The bytes
+    /// stay in the stack until the application has read the whole copy, because the stack resets
+    /// the connection only if it has unread data when it is closed.
+    peeked: Box<[u8]>,
+    /// The part of `peeked` that the application has not read.
+    unread: Range<usize>,
+    /// Whether the application has seen the end of the stream or a reset.
+    has_ended: bool,
+}
+
+impl fmt::Debug for TcpStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TcpStream")
+            .field("stream", &self.stream)
+            .finish_non_exhaustive()
+    }
+}
 
 impl TcpStream {
     fn new(stream: stack::TcpStream) -> Self {
-        // Read through a large buffer. `turmoil-net` reopens a closed receive window only if a
-        // single read takes half of its receive buffer, and it sends no window probes. Small
-        // unbuffered reads would therefore stall the connection.
-        Self(BufReader::with_capacity(RECEIVE_BUFFER, stream))
+        Self {
+            stream,
+            peeked: vec![0; RECEIVE_BUFFER].into(),
+            unread: 0..0,
+            has_ended: false,
+        }
+    }
+
+    /// Records a reset, and returns whether the application already knew that the connection has
+    /// ended. The stack reports a reset on every call, but Linux reports it at most once.
+    fn is_repeated_reset(&mut self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::ConnectionReset
+            && std::mem::replace(&mut self.has_ended, true)
     }
 
     /// Connects to each address of a name in turn, and returns the first connection that succeeds.
@@ -87,7 +121,7 @@ impl TcpStream {
     /// # Errors
     /// This method does not fail. The `Result` matches the signature in tokio.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.get_ref().local_addr()
+        self.stream.local_addr()
     }
 
     /// Returns the address of the peer.
@@ -95,7 +129,7 @@ impl TcpStream {
     /// # Errors
     /// This method does not fail. The `Result` matches the signature in tokio.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.0.get_ref().peer_addr()
+        self.stream.peer_addr()
     }
 
     /// Sets `TCP_NODELAY`, which has no effect because Nagle's algorithm is not simulated.
@@ -103,7 +137,7 @@ impl TcpStream {
     /// # Errors
     /// This method does not fail. The `Result` matches the signature in tokio.
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
-        self.0.get_ref().set_nodelay(nodelay)
+        self.stream.set_nodelay(nodelay)
     }
 }
 
@@ -120,11 +154,31 @@ impl Drop for TcpStream {
 
 impl AsyncRead for TcpStream {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        let this = self.get_mut();
+        if this.unread.is_empty() {
+            let mut peeked = ReadBuf::new(&mut this.peeked);
+            match ready!(this.stream.poll_peek(cx, &mut peeked)) {
+                Ok(0) => {
+                    this.has_ended = true;
+                    return Poll::Ready(Ok(()));
+                }
+                Ok(count) => this.unread = 0..count,
+                Err(error) if this.is_repeated_reset(&error) => return Poll::Ready(Ok(())),
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+        let count = this.unread.len().min(buffer.remaining());
+        buffer.put_slice(&this.peeked[this.unread.start..][..count]);
+        this.unread.start += count;
+        if this.unread.is_empty() {
+            // If the connection has failed since the bytes were copied, the next read reports it.
+            let _ = this.stream.try_read(&mut this.peeked[..this.unread.end]);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -134,14 +188,18 @@ impl AsyncWrite for TcpStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        let result = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
+        Poll::Ready(match result {
+            Err(error) if self.is_repeated_reset(&error) => Err(io::ErrorKind::BrokenPipe.into()),
+            result => result,
+        })
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

@@ -26,6 +26,7 @@ fn guarded(machine: impl StateMachine) -> GuardedState {
 
 fn guarded_with(machine: impl StateMachine, config: Config) -> GuardedState {
     GuardedState::new(
+        "group".into(),
         Box::new(Adapter::new(machine, config)),
         &Variation::default(),
     )
