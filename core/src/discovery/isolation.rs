@@ -67,13 +67,16 @@ impl DialledPeer {
             LinkError::Dial(DialError::Unresolved { .. }) => {
                 format!("{peer}: unresolved ({error})")
             }
-            LinkError::Refused { .. }
-            | LinkError::Hello { .. }
-            | LinkError::Unauthenticated
-            | LinkError::Dial(DialError::WrongPeer { .. } | DialError::WrongAlpn { .. }) => {
-                format!("{peer}: refused ({error})")
-            }
-            _ => format!("{peer}: unreachable ({error})"),
+            LinkError::Dial(
+                DialError::Unreachable { .. }
+                | DialError::Handshake { .. }
+                | DialError::EndpointClosed,
+            )
+            | LinkError::HelloTimeout { .. }
+            | LinkError::Stream(_)
+            | LinkError::Connection(_)
+            | LinkError::ShuttingDown => format!("{peer}: unreachable ({error})"),
+            _ => format!("{peer}: refused ({error})"),
         }
     }
 }

@@ -460,6 +460,9 @@ impl<'a> ActiveRun<'a> {
         if fault.node().is_some_and(|node| node.0 as usize >= hosts) {
             return;
         }
+        if let Some(node) = fault.node() {
+            self.run.lock().apply_to_restart(node, fault);
+        }
         match *fault {
             Fault::Crash(node) | Fault::CrashAfter(node, _) => self.crash(node),
             Fault::Terminate(node) => self.terminate(node),

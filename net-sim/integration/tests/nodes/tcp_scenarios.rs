@@ -60,6 +60,7 @@ const SCENARIOS: &[Scenario] = &[
             server(Close),
             client(WriteUntilError).fails(ConnectionReset),
             client(Write("more")).fails(BrokenPipe),
+            client(Shutdown),
         ],
     },
     Scenario {

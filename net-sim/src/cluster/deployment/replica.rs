@@ -217,13 +217,13 @@ pub(super) async fn run(
         result = (deployment.app)(network.clone(), replica.clone()) => result,
         never = replica.probe(&network, deployment.settings.probe_period) => match never {},
     };
-    if let Err(error) = result {
+    if let Err(error) = &result {
         if !deployment.restarts_on_error {
-            return Err(error);
+            return result;
         }
         tracing::info!(%error, "process exited with an error");
     }
-    run.lock().record_exit(node);
+    run.lock().record_exit(node, &result);
     // Never return. Returning would drop the node, and a dropped node notifies its peers. A real
     // process cannot do that after it has exited.
     std::future::pending().await

@@ -9,7 +9,9 @@ use tokio::sync::Notify;
 use super::Settings;
 use super::dns::Answer;
 use crate::NodeIndex;
+use crate::cluster::AppResult;
 use crate::cluster::state::{Run, RunState};
+use crate::faults::Fault;
 use crate::time::SimTime;
 
 /// The delay before the first restart of a process that has exited. These three values are those of
@@ -58,8 +60,16 @@ pub(in crate::cluster) struct ReplicaState {
     started_at: SimTime,
     /// The delay between the next exit and its restart.
     backoff: Duration,
-    /// The time at which the process restarts, if it has exited without SIGTERM.
-    restart_at: Option<SimTime>,
+    restart: Option<PendingRestart>,
+}
+
+/// The restart of a process that has exited without SIGTERM.
+struct PendingRestart {
+    at: SimTime,
+    /// The reason why the replica is not ready.
+    reason: String,
+    /// The fault that must end the host's outage first.
+    awaited_repair: Option<Fault>,
 }
 
 impl ReplicaState {
@@ -72,7 +82,7 @@ impl ReplicaState {
     }
 }
 
-/// The progress of a [`Fault::Terminate`](crate::faults::Fault::Terminate).
+/// The progress of a [`Fault::Terminate`].
 #[derive(Clone, Copy)]
 struct Termination {
     kill_at: SimTime,
@@ -120,7 +130,7 @@ impl RunState {
             termination: None,
             started_at: SimTime::ZERO,
             backoff: BACKOFF_MIN,
-            restart_at: None,
+            restart: None,
         });
         let fleet = self.fleets.entry(settings.name.clone());
         let fleet = fleet.or_insert_with(|| Fleet {
@@ -169,13 +179,13 @@ impl RunState {
         replica.process = Process::default();
         replica.termination = None;
         replica.started_at = now;
-        replica.restart_at = None;
+        replica.restart = None;
         self.actions.push((node, HostAction::Start));
     }
 
     /// Ends a process whose application has returned, and schedules its restart unless it was
     /// being stopped.
-    pub(super) fn record_exit(&mut self, node: NodeIndex) {
+    pub(super) fn record_exit(&mut self, node: NodeIndex, result: &AppResult) {
         let now = self.now;
         self.host_mut(node).has_exited = true;
         self.kill_replica(node);
@@ -186,7 +196,15 @@ impl RunState {
         if now.since(replica.started_at) >= BACKOFF_RESET {
             replica.backoff = BACKOFF_MIN;
         }
-        replica.restart_at = Some(now + replica.backoff);
+        let reason = "the process has exited and is waiting for its restart";
+        replica.restart = Some(PendingRestart {
+            at: now + replica.backoff,
+            reason: match result {
+                Ok(()) => reason.to_owned(),
+                Err(error) => format!("{reason}: {error}"),
+            },
+            awaited_repair: None,
+        });
         replica.backoff = BACKOFF_MAX.min(replica.backoff * 2);
     }
 
@@ -194,10 +212,25 @@ impl RunState {
     pub(in crate::cluster) fn restart_exited_replicas(&mut self) {
         for node in (0..).map(NodeIndex).take(self.hosts.len()) {
             let replica = self.host(node).replica.as_ref();
-            let restart_at = replica.and_then(|replica| replica.restart_at);
-            if restart_at.is_some_and(|at| self.now >= at) {
+            let restart = replica.and_then(|replica| replica.restart.as_ref());
+            if restart.is_some_and(|it| self.now >= it.at && it.awaited_repair.is_none()) {
                 self.start_process(node);
             }
+        }
+    }
+
+    /// Postpones a pending restart while `fault` keeps the host `node` down or paused.
+    pub(in crate::cluster) fn apply_to_restart(&mut self, node: NodeIndex, fault: &Fault) {
+        let replica = self.host_mut(node).replica.as_mut();
+        let Some(restart) = replica.and_then(|replica| replica.restart.as_mut()) else {
+            return;
+        };
+        let awaited = &mut restart.awaited_repair;
+        match fault {
+            Fault::Crash(_) | Fault::CrashAfter(..) => *awaited = Some(Fault::Restart(node)),
+            Fault::Pause(_) if awaited.is_none() => *awaited = Some(Fault::Resume(node)),
+            _ if awaited.as_ref() == Some(fault) => *awaited = None,
+            _ => {}
         }
     }
 
@@ -257,7 +290,7 @@ impl RunState {
     /// Kills the process, or cancels its pending restart.
     pub(super) fn kill_replica(&mut self, node: NodeIndex) {
         let replica = self.replica_mut(node);
-        replica.restart_at = None;
+        replica.restart = None;
         if std::mem::take(&mut replica.is_scheduled) {
             self.actions.push((node, HostAction::Kill));
         }
@@ -275,8 +308,8 @@ impl RunState {
     /// Returns why the replica is not ready, or `None` if it is ready.
     pub(super) fn not_ready(&self, node: NodeIndex) -> Option<&str> {
         let replica = self.replica(node);
-        if replica.restart_at.is_some() {
-            Some("the process has exited and is waiting for its restart")
+        if let Some(restart) = &replica.restart {
+            Some(&restart.reason)
         } else if !replica.is_scheduled || self.host(node).fenced {
             Some("the process is not running")
         } else if replica.process.is_terminating {
@@ -298,7 +331,7 @@ impl Run {
         sigterm.notify_waiters();
     }
 
-    /// Begins a [`Fault::Terminate`](crate::faults::Fault::Terminate), unless the replica is down
+    /// Begins a [`Fault::Terminate`], unless the replica is down
     /// or is already shutting down.
     pub(in crate::cluster) fn terminate_replica(&self, node: NodeIndex) {
         {

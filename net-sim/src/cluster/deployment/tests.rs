@@ -345,6 +345,35 @@ fn stopping_or_killing_a_replica_cancels_its_restart() {
 }
 
 #[test]
+fn a_crash_or_a_pause_postpones_a_restart_until_its_repair() {
+    type Action = fn(&Control, &'static str);
+    let outages: [[Action; 2]; 2] = [
+        [Control::crash, Control::restart],
+        [Control::pause, Control::resume],
+    ];
+    for [begin, end] in outages {
+        let starts = Starts::default();
+        let deployment = exiting(&starts, &[0], || Err("bad config".into()));
+        let simulation = Simulation::new(1).deployment(deployment.restart_on_error());
+        let simulation = simulation.script(move |control| {
+            let starts = starts.clone();
+            async move {
+                control.sleep(seconds(1) / 2).await;
+                begin(&control, "shop-0");
+                control.sleep(seconds(5)).await;
+                assert_eq!(starts.get(), 1);
+                let node = control.nodes("shop-0")[0];
+                let reason = control.0.lock().not_ready(node).map(str::to_owned);
+                assert!(reason.unwrap().ends_with("bad config"));
+                end(&control, "shop-0");
+                control.deployment("shop").ready().await.unwrap();
+            }
+        });
+        simulation.run().unwrap();
+    }
+}
+
+#[test]
 fn a_process_that_exits_after_sigterm_is_not_restarted() {
     assert_stays_down(&[], async |control: &Control| {
         let node = control.nodes("shop-0")[0];

@@ -200,6 +200,10 @@ impl AsyncWrite for TcpStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        Poll::Ready(match ready!(Pin::new(&mut self.stream).poll_shutdown(cx)) {
+            // Linux reports that the socket is not connected, which tokio ignores.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(()),
+            result => result,
+        })
     }
 }
