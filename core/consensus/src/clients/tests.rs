@@ -131,6 +131,22 @@ fn interrupted(config: &Config) -> (Vec<Entry>, ClientMachine) {
 }
 
 #[test]
+fn a_client_between_two_gateways_ends_only_with_the_deletion_of_its_origin() {
+    let config = &Config::default();
+    let (_, mut client) = interrupted(config);
+    let mut status = TestGateway::new(config, true).status;
+    let unrelated = Generation(Digest::from_bytes([2; 32]));
+    assert!(client.is_deleted_with(status.generation));
+    assert!(client.is_deleted_with(unrelated.with_origin(status.generation.origin())));
+    assert!(!client.is_deleted_with(unrelated));
+
+    // A gateway reports the generation that it had when the stream began.
+    status.generation = Generation(Digest::from_bytes([3; 32]));
+    client.receive(NOW, GatewayMessage::Status(status));
+    assert!(client.is_deleted_with(unrelated));
+}
+
+#[test]
 fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
     let config = &Config::default();
     let (mut log, mut client) = interrupted(config);

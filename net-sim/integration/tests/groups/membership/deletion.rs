@@ -1,7 +1,5 @@
 //! Only a committed log entry deletes a group.
 
-use std::time::Duration;
-
 use futures_util::future::join_all;
 use smalti_base::Mutant;
 use smalti_core::admin::Operation;
@@ -10,7 +8,6 @@ use smalti_core::groups::Stopped;
 use smalti_core::internal::OperationRefused;
 use smalti_core::tickets::{Ticket, TicketValidator};
 use smalti_core::{Error, ErrorKind};
-use smalti_sim::faults::LinkFaults;
 
 use super::{AnyTicket, Numbers, NumbersWriter, SHOP, Shop, ShopSetup, durable, run};
 
@@ -212,46 +209,6 @@ fn a_client_without_a_gateway_learns_of_the_deletion_from_its_next_one() {
         Mutant::enable_on_thread(Some(Mutant::ClientMissesDeletion));
         assert_eq!(reopens(shop).await, Ok(None));
         Mutant::enable_on_thread(None);
-    });
-}
-
-#[test]
-fn a_client_that_is_moving_to_a_new_leader_learns_of_the_deletion() {
-    run(FIVE, async |shop| {
-        let link = LinkFaults::constant(Duration::from_millis(50));
-        for host in MEMBERS {
-            shop.control.path(OPERATOR, host, link);
-            shop.control.path(host, OPERATOR, link);
-        }
-        // The move takes a few round trips, and one of these deletions interrupts it.
-        for delay in (0..300).step_by(60).map(Duration::from_millis) {
-            let name = format!("deleted after {delay:?}");
-            let mut maps = Vec::new();
-            for host in MEMBERS {
-                maps.push(shop.open(host, &name, durable()).await);
-            }
-            shop.sleep(10).await;
-            let node = shop.node(OPERATOR);
-            let connect = async move {
-                let client = Numbers::builder(&node, &name).client().await.unwrap();
-                for key in 0..2 {
-                    client.insert(key, 0).await.unwrap();
-                    smalti_sim::sleep(Duration::from_secs(3)).await;
-                }
-                client
-            };
-            let client = shop.on(OPERATOR, connect).await;
-            let leader = maps[0].clone();
-            let successor = shop.node(MEMBERS[1]).local().id();
-            let transfer = async move { leader.transfer_leadership(Some(successor)).await };
-            shop.on(MEMBERS[0], transfer).await.unwrap();
-            shop.control.sleep(delay).await;
-            shop.delete(MEMBERS[1], &maps[1]).await.unwrap();
-            shop.sleep(1).await;
-            let read = shop.on(OPERATOR, async move { client.get(&1).await });
-            let error = read.await.unwrap_err();
-            assert!(error.to_string().contains("deleted"), "{delay:?}: {error}");
-        }
     });
 }
 
