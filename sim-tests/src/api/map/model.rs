@@ -220,6 +220,18 @@ impl Journal {
         self.is_unauthorized(call) && self.setup.guest != Some(Credential::WriteKey)
     }
 
+    /// Returns whether the generation that has served `call` has acknowledged no write, and may be
+    /// younger than one whose creator has failed before the confirmation.
+    fn may_yield_to_unconfirmed(&self, call: &CallRecord) -> bool {
+        let mut results = self.calls.iter().filter(|it| it.version.is_some());
+        let first = results.clone().map(|it| it.period.until).min();
+        let is_write = |it: &CallRecord| {
+            matches!(it.method, Method::Write | Method::Removal)
+                && generation_of(it) == generation_of(call)
+        };
+        self.faults.iter().any(|it| Some(it.period.from) < first) && !results.any(is_write)
+    }
+
     /// Checks a generation whose first result was returned by `first`. `previous` is the latest
     /// call of an earlier generation.
     fn check_generation(
@@ -234,7 +246,9 @@ impl Journal {
         // An in-memory group ends with its last writer, or continues from the state of a reader.
         let since = previous.map_or_else(Stamp::default, |call| call.period.until);
         let has_ended = !self.setup.is_durable && !self.has_writer(since.until(period.until));
-        let is_explained = previous.is_none() || has_ended || self.first_deletion(period).is_some();
+        let is_explained = previous.is_none_or(|call| self.may_yield_to_unconfirmed(call))
+            || has_ended
+            || self.first_deletion(period).is_some();
         if !is_explained && excuse.is_none() {
             return Err(format!(
                 "a new generation replaces the acknowledged writes without a cause: {}",
