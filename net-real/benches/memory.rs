@@ -6,6 +6,7 @@
 //! Three processes load a map of 100 MB by default, and overwrite it in a scattered order. One of
 //! them is killed, misses a whole overwrite, and catches up from a snapshot during the next one.
 //! The values are strings or `structs`, and their encoding has 1,000 B, or 100 B if `small`. The
+//! members use one arena, unless `MALLOC_ARENA_MAX` is set; 0 selects the default of glibc. The
 //! benchmark requires Linux.
 
 use std::io::{BufRead, BufReader, Write};
@@ -25,8 +26,13 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// The environment variable that makes the process a member, and names its data directory.
 const MEMBER: &str = "BENCH_MEMBER";
+/// The environment variable that limits the number of glibc's arenas.
+const ARENAS: &str = "MALLOC_ARENA_MAX";
 /// The default of `cache_bytes`.
 const CACHE_MB: u64 = 34;
+/// A prime, so that its multiples visit every key. Its remainder is large for each power of ten, so
+/// that consecutive writes are far apart.
+const KEY_STRIDE: u64 = 2_654_435_761;
 const BATCH_BYTES: u64 = 50_000;
 const BATCHES_IN_FLIGHT: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -89,7 +95,7 @@ impl Options {
         let encoded = self.megabytes;
         let copies = 1 + u64::from(self.has_structs);
         let state = copies * (encoded + self.keys() * 150 / 1_000_000);
-        150 + 2 * CACHE_MB + 4 * state + 2 * encoded
+        150 + 2 * CACHE_MB + 2 * state + 2 * encoded
     }
 }
 
@@ -125,8 +131,7 @@ async fn serve<V: Value>(options: Options, directory: PathBuf, value: V) -> Resu
             let commits = stream::iter(0..keys / batch_len).map(|number| {
                 let mut batch = map.batch();
                 for slot in number * batch_len..(number + 1) * batch_len {
-                    // Multiplying by a large prime visits every key in a scattered order.
-                    batch.insert(slot * 1_000_000_007 % keys, value.clone());
+                    batch.insert(slot * KEY_STRIDE % keys, value.clone());
                 }
                 map.commit(batch)
             });
@@ -153,6 +158,10 @@ impl Member {
         let process = Command::new(std::env::current_exe()?)
             .args(std::env::args().skip(1))
             .env(MEMBER, directory)
+            .env(
+                ARENAS,
+                std::env::var_os(ARENAS).unwrap_or_else(|| "1".into()),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;

@@ -8,6 +8,8 @@ RUN cargo build --locked --release -p flags -p smalti-cli
 FROM debian:bookworm-slim
 COPY --from=build /src/target/release/flags /src/target/release/smalti /usr/local/bin/
 RUN install -d -o 65532 -g 65532 /data
+# One arena lowers the peak memory of glibc's allocator.
+ENV MALLOC_ARENA_MAX=1
 USER 65532:65532
 EXPOSE 4433/udp 8080 9464
 CMD ["flags", "node"]

@@ -46,8 +46,9 @@ impl State {
     }
 
     pub(crate) fn small_key(self, number: u64) -> u64 {
-        // Multiplying by a large prime visits every key in a scattered order.
-        let slot = number % self.small_keys() * 1_000_000_007 % self.small_keys();
+        // Multiplying by a prime visits every key. The remainder of this one is large for each
+        // power of ten, so consecutive keys are far apart.
+        let slot = number % self.small_keys() * 2_654_435_761 % self.small_keys();
         slot * LARGE_PER_SMALL * 2 + 1
     }
 
