@@ -26,3 +26,5 @@ mod router;
 mod secrets;
 mod services;
 mod streams;
+#[cfg(feature = "tdx-software")]
+mod tdx;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
-use smalti_core::collections::{self, Cell, Inserted, Once, PriorityQueue, Set, WriteError};
+use smalti_core::collections::{self, Cell, Inserted, Map, Once, PriorityQueue, Set, WriteError};
+use smalti_core::{CollectionReader, CollectionWriter, collection};
 use smalti_sim::{AppResult, Simulation};
 
 use crate::collections::keep_open;
@@ -17,6 +18,8 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 type Items = collections::Vec<String>;
 type Queue = PriorityQueue<u32, String, u64>;
 
+collection!(Visited = Set<u8>, "visited");
+
 fn out_of_bounds<C, R>(result: &Result<R, WriteError<C>>) -> (u64, u64) {
     match result {
         Err(WriteError::OutOfBounds(error)) => (error.index, error.len),
@@ -25,11 +28,61 @@ fn out_of_bounds<C, R>(result: &Result<R, WriteError<C>>) -> (u64, u64) {
 }
 
 #[test]
+fn a_reader_has_the_writes_of_the_writer_with_the_same_name() {
+    let simulation = Simulation::new(110).host("a", |network| async move {
+        let writer = Cell::<u8>::writer(&network, "cell").await?;
+        let reader = Cell::<u8>::reader(&network, "cell").await?;
+        writer.online().await?;
+        writer.write(1).await?;
+        assert_eq!(reader.read(), Some(1));
+
+        let writer = Once::<u8>::writer(&network, "once").await?;
+        let reader = Once::<u8>::reader(&network, "once").await?;
+        writer.online().await?;
+        assert!(writer.write(2).await?.is_ok());
+        assert_eq!(reader.read(), Some(2));
+
+        let writer = Map::<u8, u8>::writer(&network, "map").await?;
+        let reader = Map::<u8, u8>::reader(&network, "map").await?;
+        writer.online().await?;
+        writer.insert(3, 4).await?;
+        assert_eq!(reader.get(&3), Some(4));
+
+        let writer = Set::<u8>::writer(&network, "set").await?;
+        let reader = Set::<u8>::reader(&network, "set").await?;
+        writer.online().await?;
+        writer.insert(5).await?;
+        assert!(reader.contains(&5));
+
+        let writer = Items::writer(&network, "items").await?;
+        let reader = Items::reader(&network, "items").await?;
+        writer.online().await?;
+        writer.push_back("item".to_owned()).await?;
+        assert_eq!(reader.front().as_deref(), Some("item"));
+
+        let writer = Queue::writer(&network, "queue").await?;
+        let reader = Queue::reader(&network, "queue").await?;
+        writer.online().await?;
+        writer.insert(6, "job".to_owned(), 7).await?;
+        assert_eq!(reader.get("job"), Some(7));
+
+        let writer = Visited::online_writer(&network).await?;
+        let reader = Visited::reader(&network).await?;
+        writer.insert(8).await?;
+        assert!(reader.contains(&8));
+        Ok(())
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
 fn vec_operations_return_their_results() {
     let simulation = Simulation::new(111)
         .service("a", |network| async move {
             let items = Items::builder(&network, ID).online_writer().await?;
             let text = |text: &str| text.to_owned();
+            items.extend(["x", "y"].map(text)).await?;
+            assert_eq!(*items.clear().await?, 2);
             assert_eq!(*items.pop_back().await?, None);
             assert_eq!(*items.push_back(text("b")).await?, 0);
             assert_eq!(*items.push_back(text("c")).await?, 1);
@@ -183,6 +236,10 @@ fn a_queue_is_ordered_by_priority_from_both_ends() {
         assert_eq!(*queue.remove_keys([text("0"), text("x")]).await?, 1);
         assert!(queue.contains_key("1"));
         assert_eq!(*queue.clear().await?, 4);
+        let absent = queue.insert_if_absent(1, text("a"), 10).await?;
+        assert_eq!(absent.ok().map(|it| it.output), Some(None));
+        let present = queue.insert_if_absent(2, text("a"), 20).await?;
+        assert_eq!(present.err().map(|it| it.output), Some((1, 10)));
         Ok(())
     });
     simulation.run().unwrap();

@@ -1,5 +1,7 @@
 //! Tests discovery, streams, functions, tickets and leases on whole nodes under simulated faults.
 
+mod catalog_edits;
+mod clock;
 mod dishonest_peers;
 mod functions;
 mod leases;

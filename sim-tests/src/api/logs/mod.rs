@@ -6,5 +6,6 @@
 pub(super) mod calls;
 mod consumer;
 pub(super) mod model;
+mod retries;
 pub(super) mod steps;
 mod trials;

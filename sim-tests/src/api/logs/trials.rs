@@ -158,8 +158,22 @@ impl Script {
         }
         self.check_retention().await;
         let trial = self.journal().logs.trial;
-        if let Some(request) = trial.filter(|_| !self.journal().has_failed()) {
-            self.run_trial(request).await;
+        if self.journal().has_failed() {
+            return;
+        }
+        match trial {
+            Some(request) => self.run_trial(request).await,
+            None => self.check_retries().await,
+        }
+    }
+
+    /// Repeats appends on the last node, which can be a member or a client.
+    async fn check_retries(&self) {
+        let node = self.run.setup.nodes.len() - 1;
+        let retries = self.send(node, async |process| process.retry_appends().await);
+        if !self.wait(ENDS_WITHIN, || retries.is_done()).await {
+            let violation = "after the last step, a repeated append does not end";
+            self.journal().time_out(violation.to_owned());
         }
     }
 

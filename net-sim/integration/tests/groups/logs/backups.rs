@@ -161,7 +161,10 @@ fn retention_waits_for_a_slow_backup() {
         let bytes = bytes?;
         assert_eq!(info?.events(), 0..600);
         assert!(bytes.len() > 6_000_000);
-        Backup::open(&bytes[..]).await?.verify().await?;
+        let backup = Backup::open(&bytes[..]).await?;
+        backup.verify().await?;
+        let truncated = Backup::open(&bytes[..bytes.len() / 2]).await?;
+        assert!(truncated.verify().await.is_err());
 
         let disk = cluster.control().disk("a");
         let oldest = format!("{group}-{:020}", 0);

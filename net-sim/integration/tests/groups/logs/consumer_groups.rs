@@ -559,10 +559,17 @@ fn a_rejected_message_is_listed_and_the_messages_of_a_key_are_discarded() {
         );
         assert!(letter.time > delivery.timestamp);
 
+        let blocking = log.blocking_key(WORKERS).await?;
+        assert_eq!(blocking.as_deref(), Some(key.as_bytes()));
         assert_eq!(log.discard_waiting(WORKERS, &key).await?, 2);
         append(&log.with_key(&key), 4..5).await;
         next(&mut worker, 1, 1).await.ack().await?;
         next(&mut worker, 4, 1).await.ack().await?;
+        assert_eq!(log.blocking_key(WORKERS).await?, None);
+
+        assert_eq!(log.drop_dead_letters(WORKERS, 1..).await?, 0);
+        assert_eq!(log.drop_dead_letters(WORKERS, ..1).await?, 1);
+        assert_eq!(progress(&log).await, (5, 0, 0));
         Ok(())
     });
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use smalti_core::ErrorKind;
-use smalti_core::collections::{self, Cell, Lagged, Map, MapChange, Prefix, PriorityQueue, Set};
+use smalti_core::collections::{
+    self, Cell, Lagged, Map, MapChange, Once, Prefix, PriorityQueue, Set,
+};
 use smalti_core::groups::{ConsensusConfig, QueryError};
 use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
@@ -86,6 +88,12 @@ fn a_client_uses_each_kind_of_collection() {
         assert_eq!(cell.get().await?, None);
         cell.write(8).await?;
         assert_eq!(cell.get().await?, Some(8));
+
+        let _once = Once::<u8>::builder(&member, "once").online_writer().await?;
+        let once = Once::<u8>::builder(&node, "once").client().await?;
+        assert_eq!(once.get().await?, None);
+        assert!(once.write(9).await?.is_ok());
+        assert_eq!(once.get().await?, Some(9));
 
         type Queue = PriorityQueue<u8, u8, String>;
         let _queue = Queue::builder(&member, "queue").online_writer().await?;
