@@ -85,8 +85,8 @@
 //! The documentation of each module has the details.
 //!
 //! - **Pub/sub is ordered and at-most-once.** Each connected consumer receives a producer's
-//!   messages once and in order. Messages that a node has buffered when it crashes are lost, and a
-//!   consumer that misses messages learns how many.
+//!   messages once and in order. A consumer that misses messages learns how many, except for those
+//!   that a node has buffered when it crashes.
 //! - **Writes to groups and collections are linearizable.** A write that returns `Ok` is stored on
 //!   a majority of the voters and is applied exactly once. It is not lost while a majority of the
 //!   voters retain their memory or, with durable storage, their disks.
@@ -94,10 +94,12 @@
 //!   was acknowledged before the call. A [`Consistency::Weak`] read uses the local replica and may
 //!   be stale.
 //! - **Logs are totally ordered.** All consumers receive the same message at the same offset, and
-//!   continue at another member without a gap or a duplicate.
+//!   continue at another member without a gap or a duplicate. For the events of a state machine,
+//!   this requires that a command emits the same events in every version of the application.
 //! - **The majority stays available.** During a partition, the side with a majority of a group's
 //!   voters continues to commit writes. The minority cannot commit, and reports that it has lost
-//!   quorum.
+//!   quorum. After 60 s, a side without a member can create an in-memory group again, which causes
+//!   a split brain.
 //! - **Connections are encrypted and authenticated** with TLS 1.3. A node's [`PeerId`] is its
 //!   public key.
 //!

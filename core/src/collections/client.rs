@@ -29,6 +29,9 @@ use crate::groups::{Gateway, Queried, QueryError, ReadMode};
 /// [`Reader::strong`](super::Reader::strong), and transfer only the requested elements. They are
 /// cancel safe. A client has at most 4,096 concurrent reads.
 ///
+/// If the gateway fails while more than 1 MiB of results are in flight, a batch or a conditional
+/// write can have an unknown outcome.
+///
 /// The methods of each kind of collection are listed at [`MapClient`](super::MapClient),
 /// [`SetClient`](super::SetClient), [`VecClient`](super::VecClient),
 /// [`PriorityQueueClient`](super::PriorityQueueClient), [`CellClient`](super::CellClient) and

@@ -266,9 +266,10 @@ impl<C: Collection, A> Writer<C, A> {
 
     /// Applies all operations of a batch atomically.
     ///
-    /// No other write is interleaved, and no reader sees a partial batch. The batch takes one log
-    /// entry, and applying it costs as much as applying its operations individually. The timeout is
-    /// that of [`Group::execute`](crate::Group::execute).
+    /// No other write is interleaved, and no reader sees a partial batch, unless a key's `Ord`
+    /// panics and stops the collection. The batch takes one log entry, and applying it costs as
+    /// much as applying its operations individually. The timeout is that of
+    /// [`Group::execute`](crate::Group::execute).
     ///
     /// # Errors
     /// Fails without effect if a condition does not hold, an index is out of bounds, the batch or

@@ -32,7 +32,8 @@
 //! - **Linearizable writes.** Each write or [`Batch`] is applied atomically and at most once, in
 //!   the same order on all nodes. Writes require a majority of the voters.
 //! - **Local reads.** Reads use the local replica and may be stale, but they see this node's
-//!   completed writes. [`Reader::strong`] performs a linearizable read.
+//!   completed writes, unless the node cannot decode a value. [`Reader::strong`] performs a
+//!   linearizable read.
 //! - **Durability.** Collections are in memory unless [configured](CollectionConfig::with_storage)
 //!   otherwise. A forced recovery or a split brain can discard acknowledged writes, which is
 //!   reported as a [`GenerationChange`](crate::groups::GenerationChange).

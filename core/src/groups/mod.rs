@@ -33,7 +33,8 @@
 //! - Within a [generation](Generation), commands and [strong](Consistency::Strong) queries are
 //!   linearizable. [Weak](Consistency::Weak) queries may return stale data.
 //! - A command is applied at most once, and exactly once if it succeeds.
-//! - A group is available while a majority of its voters can reach each other.
+//! - A group is available while a majority of its voters can reach each other. A member without a
+//!   connection to the leader serves no commands or strong queries.
 //! - With [`Storage::Durable`], acknowledged commands survive a restart of all nodes.
 //! - A recovery or a split brain can [change the generation](GenerationChange), which may lose
 //!   acknowledged commands.

@@ -27,7 +27,8 @@
 //! # Guarantees
 //! - **Mutual exclusion.** At most one lease for a key [is held](Lease::is_held) at a time, unless
 //!   one clock runs 25 % faster than another.
-//! - **Fairness.** Waiters receive a key in the order in which the group committed their requests.
+//! - **Fairness.** Waiters receive a key in the order in which the group committed their requests,
+//!   unless they are unreachable for longer than the TTL.
 //! - **Fencing.** Each holder of a key has a higher [token](Lease::token) than all earlier holders.
 //!   A process can be paused between checking `is_held` and writing, so pass the token with each
 //!   write and let the storage system reject lower ones.

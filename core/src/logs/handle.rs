@@ -222,7 +222,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     ///
     /// A consumer group delivers the messages of one key in order, and one at a time. A message
     /// that waits for a retry delays only the later messages of its key, and a dead letter delays
-    /// none. Up to a million messages of a log can wait for their keys.
+    /// none. A requeued dead letter can therefore follow later messages of its key. Up to a million
+    /// messages of a log can wait for their keys.
     ///
     /// The log stores the key with each message, and ordinary consumers can
     /// [filter](OutputConsumerBuilder::with_key) by it. If the key exceeds 256 bytes, appends fail
@@ -345,9 +346,10 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// Appends `message` unless the log has already seen `sequence` from `producer`.
     ///
     /// A producer numbers its messages consecutively, starting at 0. It can then retry after any
-    /// error, and after a restart, without creating duplicates. The producer may run on any node,
-    /// and [`next_sequence`](Self::next_sequence) returns the number at which it continues. If it
-    /// runs several appends concurrently, one task must start them in order, for example with
+    /// error, and after a restart, without creating duplicates, until the log
+    /// [forgets](Retention::expire_producers_after) the idle producer. The producer may run on any
+    /// node, and [`next_sequence`](Self::next_sequence) returns the number at which it continues.
+    /// If it runs several appends concurrently, one task must start them in order, for example with
     /// `StreamExt::buffered`. Separately spawned tasks run in any order.
     ///
     /// # Errors

@@ -26,14 +26,17 @@
 //! ```
 //!
 //! # Guarantees
-//! - **Total order:** all consumers receive the same message at the same offset, in order.
+//! - **Total order:** all consumers receive the same message at the same offset, in order. For the
+//!   events of a state machine, this requires that a command emits the same events in every version
+//!   of the application.
 //! - **Durability:** an append is acknowledged after a quorum has committed it. A new member copies
 //!   the retained messages before it votes.
 //! - **Gap detection:** a consumer receives the number of missed messages, and stops if a recovery
 //!   or a restore has reused the offsets of messages that it has received. It also stops at a
 //!   message that it cannot decode.
 //! - **At-least-once delivery to consumer groups:** a message is retained and delivered until it is
-//!   acknowledged, either normally or as a dead letter. At most one message of a key is in flight.
+//!   acknowledged, either normally or as a dead letter, unless you skip it or declare it lost. At
+//!   most one message of a key is in flight.
 
 mod admin;
 mod consumer_group;

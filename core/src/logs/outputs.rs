@@ -32,12 +32,15 @@ use crate::task::warn_limited;
 ///
 /// The consumer reads from one member at a time, and prefers the local node. If that member fails
 /// or loses contact with the leader, the consumer continues at another member without a gap or a
-/// duplicate. [`Meta::sequence`](crate::streams::Meta::sequence) is the offset of a message.
+/// duplicate. [`Meta::sequence`](crate::streams::Meta::sequence) is the offset of a message. If an
+/// upgrade changes the events that a command emits, members can have different events at one
+/// offset.
 ///
 /// If messages are no longer retained, the consumer skips them and reports
 /// [`ConsumerEvent::Lagged`]. The consumer stops with [`Stopped::OffsetsReused`] if the group has
 /// lost messages that the consumer has received, and with [`Stopped::InvalidOffset`] if it starts
-/// beyond the end.
+/// beyond the end. If the log is deleted while the consumer is disconnected, the consumer keeps
+/// waiting.
 ///
 /// At a message that it cannot decode, the consumer stops with [`Stopped::UndecodableMessage`]. Its
 /// [position](Consumer::position) stays before that message, so an upgraded consumer receives it.

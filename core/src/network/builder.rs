@@ -287,6 +287,9 @@ impl NetworkBuilder {
     /// and may omit the id if the network has a [secret](Self::with_network_secret). See
     /// [`BootstrapPeer`] for the format.
     ///
+    /// The peers forget an in-memory group whose members have been unreachable for 60 s. A side of
+    /// a partition without a member can then create that group again.
+    ///
     /// If an entry is a bare `PeerId`, the node looks up its address using mDNS and, if enabled,
     /// the [DHT](Self::with_dht). It logs a warning if it has found no peer after 10 s.
     ///

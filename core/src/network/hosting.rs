@@ -54,8 +54,9 @@ impl Network {
     /// The node joins the existing collections before it becomes
     /// [ready](crate::monitoring::MetricsSnapshot::not_ready), and joins further ones when another
     /// node creates them. It never creates a collection itself. It ignores a collection of another
-    /// kind, or with other secrets than those in `config`. Unless it stores a collection, it
-    /// joins only after a member has proved the secrets and the required tickets.
+    /// kind, or with other secrets than those in `config`, and one whose id has
+    /// [no name](crate::collections::CollectionName). Unless it stores a collection, it joins only
+    /// after a member has proved the secrets and the required tickets.
     ///
     /// The application opens a hosted collection as usual. The handle shares the running replica,
     /// so opening it again is cheap. Opening a collection of this kind with these secrets under

@@ -547,7 +547,9 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// A producer never waits for a best-effort consumer. If its queue is full, the consumer misses
     /// messages, which it reports as [`Lagged`](Event::Lagged). The consumer counts towards none of
     /// the producer's conditions, so it does not bring the producer online. It causes no other
-    /// consumer to be disconnected or to wait for a slot, and neither delays nor fails `close`.
+    /// consumer to be disconnected or to wait for a slot, and neither delays nor fails `close`. It
+    /// still uses bandwidth, counts towards the producer's 64 criteria that are not indexed, and
+    /// can delay the shutdown of the producer's node by 5 s.
     ///
     /// # Examples
     /// ```no_run
@@ -669,6 +671,9 @@ impl<D: Datum> ConsumerBuilder<D> {
 
     /// Prefers producers with a lower round-trip time.
     ///
+    /// A producer ranks last until its round-trip time is measured, which can take 30 s or longer
+    /// after the node has started.
+    ///
     /// Preferences apply in the order in which they are added, so later ones only break ties. They
     /// have no effect without [`with_max_producers`](Self::with_max_producers).
     pub fn prefer_near(self) -> Self {
@@ -758,8 +763,9 @@ impl<D> fmt::Debug for ConsumerBuilder<D> {
 impl Streams {
     /// Creates a consumer of `D` with default settings for the stream that is named after the type.
     ///
-    /// Every consumer receives every message, even if a node has several consumers. After the node
-    /// has shut down, the returned consumer is closed and reports [`Stopped::ShutDown`].
+    /// The consumers of one node do not divide the messages, so each receives the whole stream.
+    /// After the node has shut down, the returned consumer is closed and reports
+    /// [`Stopped::ShutDown`].
     ///
     /// # Examples
     /// ```no_run

@@ -36,7 +36,8 @@
 //! - **At-most-once delivery:** a consumer receives no message twice. Messages that are sent while
 //!   it is disconnected are lost, unless the producer's history still retains them.
 //! - **Gap detection:** missed messages are reported as [`ConsumerEvent::Lagged`]. They include
-//!   messages that the consumer [cannot decode](ConsumerEvent::Undecodable), which it skips.
+//!   messages that the consumer [cannot decode](ConsumerEvent::Undecodable), which it skips. A
+//!   consumer cannot count the last messages of a producer that has crashed.
 //! - **Backpressure:** all queues are bounded, so sending waits for the fastest consumer. By
 //!   default, a consumer that [falls 64 MiB behind](ProducerBuilder::disconnect_lagging) or reads
 //!   nothing for 10 s is disconnected, or served from the history if there is one.

@@ -404,8 +404,12 @@ impl GroupAdmin {
     /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
     /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
     /// member that is down does so when it returns. The handles of a collection are then empty, and
-    /// connected clients stop. Joining the group again creates an empty group. If a majority of
-    /// the voters is lost permanently, [`recover`](Self::recover) the group first.
+    /// connected clients stop. Joining the group again creates an empty group. If a majority of the
+    /// voters is lost permanently, [`recover`](Self::recover) the group first.
+    ///
+    /// A node that was down retains its copy if it has missed more than 32 deletions of the group,
+    /// or if the group requires tickets and the node neither opens nor hosts it. Remove such a copy
+    /// with [`Groups::forget`](crate::groups::Groups::forget).
     ///
     /// # Errors
     /// Fails without effect if the handle is read-only, or if this node lacks a required ticket.
