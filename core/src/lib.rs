@@ -94,8 +94,11 @@ pub use self::task::watch;
 /// A declaration only defines a type, and starts nothing until you use that type with a node. The
 /// resulting handles have the same guarantees as those that you create with a builder.
 pub mod declare {
-    pub use crate::collections::declare::*;
-    pub use crate::functions::declare::*;
+    pub use crate::collections::declare::{
+        CollectionDef, CollectionReader, CollectionWriter, ConsumerOf, ProducerOf, ReaderOf,
+        StreamConsumer, StreamDef, StreamProducer, WriterOf,
+    };
+    pub use crate::functions::declare::FunctionDef;
     pub use crate::{collection, function, stream};
 }
 

@@ -12,7 +12,7 @@ use std::num::NonZeroU64;
 use smalti_base::id::{Digest, FunctionId, GroupId, PeerId, StoreId, StreamId};
 use smalti_base::time::Duration;
 use smalti_collections::log::IdHash;
-use smalti_consensus::{Index, Term, Version};
+use smalti_consensus::ids::{Index, Term, Version};
 
 /// An event on the node that is running on this thread.
 #[derive(Clone, Copy)]

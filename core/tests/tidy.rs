@@ -216,49 +216,71 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
     words.filter(|word| !word.is_empty())
 }
 
+/// Returns the paths that `code` re-exports, each with its list of names.
+fn reexports(code: &str) -> impl Iterator<Item = &str> {
+    code.match_indices(" use ").filter_map(|(at, keyword)| {
+        let visibility = code[..at].rsplit('\n').next()?.trim_start();
+        let is_export = visibility == "pub" || visibility.starts_with("pub(");
+        let path = code[at + keyword.len()..].split(';').next();
+        path.filter(|_| is_export)
+    })
+}
+
+/// Returns the module of the consensus crate that contains `path`, which is `lib` for the root.
+fn consensus_module(path: &str) -> &str {
+    let mut segments = identifiers(&path[CONSENSUS.len()..]);
+    segments.next().expect("the file should have a name")
+}
+
 #[test]
 fn folders_of_consensus_have_no_import_cycle() {
     let sources = files(CONSENSUS, &[".rs"]);
-    let mut imports = BTreeMap::<&str, BTreeSet<String>>::new();
+    let modules = BTreeSet::from_iter(sources.iter().map(|file| consensus_module(&file.path)));
+    let mut imports = BTreeMap::<&str, BTreeSet<&str>>::new();
     for File { path, text } in &sources {
         let code = code_of(text);
-        let Some((folder, file)) = path[CONSENSUS.len() + 1..].split_once('/') else {
-            // Any other re-export would hide the folder from which a name is imported.
-            let exports = code.lines().filter(|line| line.contains("use "));
-            assert_eq!(Vec::from_iter(exports), ["pub use self::common::*;"]);
-            continue;
-        };
+        let module = consensus_module(path);
+        // These re-exports would hide the module from which a name is imported.
+        if module == "lib" {
+            let has_import = identifiers(&code).any(|word| word == "use");
+            assert!(!has_import, "{path} must not import or re-export anything");
+        }
+        for export in reexports(&code) {
+            assert!(!export.contains('*'), "{path} re-exports the glob {export}");
+            let is_foreign = export.starts_with("crate::") || export.starts_with("super::");
+            assert!(
+                !is_foreign,
+                "{path} re-exports {export} from another module"
+            );
+        }
         // This many `super::` lead from the top level of the file to the crate's root.
-        let depth = file.split('/').count() + usize::from(!file.ends_with("mod.rs"));
+        let depth =
+            path[CONSENSUS.len()..].matches('/').count() - usize::from(path.ends_with("/mod.rs"));
         let to_root = format!("\nuse {}", "super::".repeat(depth));
         let code = code.replace(&to_root, "\nuse crate::");
         for rest in code.split("crate::").skip(1) {
-            let path = if rest.starts_with('{') {
+            let tree = if rest.starts_with('{') {
                 rest.split(';').next()
             } else {
                 identifiers(rest).next()
             };
-            for name in identifiers(path.unwrap_or_default()) {
-                let is_folder = root().join(CONSENSUS).join(name).is_dir();
-                let imported = if is_folder { name } else { "common" };
-                let others = imports.entry(folder).or_default();
-                if imported != folder {
-                    others.insert(imported.to_owned());
-                }
-            }
+            let imported = identifiers(tree.unwrap_or_default()).filter_map(|it| modules.get(it));
+            let others = imports.entry(module).or_default();
+            others.extend(imported.filter(|it| **it != module));
         }
     }
     assert!(imports["group"].contains("raft"), "{imports:#?}");
-    // Remove the folders that import no remaining one. What is left contains a cycle.
+    assert!(imports["backup"].contains("stored"), "{imports:#?}");
+    // Remove the modules that import no remaining one. What is left contains a cycle.
     while let Some((&lowest, _)) = imports
         .iter()
-        .find(|(_, others)| others.iter().all(|it| !imports.contains_key(it.as_str())))
+        .find(|(_, others)| others.iter().all(|it| !imports.contains_key(it)))
     {
         imports.remove(lowest);
     }
     assert!(
         imports.is_empty(),
-        "these folders have a cycle: {imports:#?}"
+        "these modules have a cycle: {imports:#?}"
     );
 }
 

@@ -9,9 +9,9 @@
 use bytes::Bytes;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_consensus::Priority;
 use smalti_consensus::bonds::testing::{BY_TICKET, BondNetwork, group};
 use smalti_consensus::bonds::{Input, LinkStream};
+use smalti_consensus::messages::Priority;
 
 use crate::Seed;
 use crate::script::Script;

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_collections::command::{Condition, OnMismatch};
 use smalti_collections::{Collection, CollectionMachine, Command};
-use smalti_consensus::{ApplyContext, ChunkReader, Index, Term};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::ids::{Index, Term};
+use smalti_consensus::storage::ChunkReader;
 use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
 
 use crate::Seed;

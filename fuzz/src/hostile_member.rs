@@ -13,12 +13,12 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
+use smalti_consensus::config::{Config, LeadershipPreference, Storage};
+use smalti_consensus::driver::{CallId, Creation, Input, ReadId};
+use smalti_consensus::ids::{Generation, Run};
 use smalti_consensus::testing::{
     Boot, Cluster, Command, CommandId, Harness, Hooks, LedgerOptions, MemberBehavior, Operation,
     Packet, RegisterOptions, Registers, peer,
-};
-use smalti_consensus::{
-    CallId, Config, Creation, Generation, Input, LeadershipPreference, ReadId, Run, Storage,
 };
 use smalti_core::internal::InternalSettings;
 

@@ -4,9 +4,10 @@
 //! No machine panics, emits outputs without end, or sends a message that cannot be decoded.
 
 use smalti_base::wire::{decode, encode};
+use smalti_consensus::config::Storage;
 use smalti_consensus::creation::testing::{CreationCluster, list};
 use smalti_consensus::creation::{GroupOutput, Input, ListEntry};
-use smalti_consensus::{Claim, Storage};
+use smalti_consensus::driver::Claim;
 
 use crate::script::Script;
 use crate::{Seed, small_stack};

@@ -8,10 +8,10 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
-use smalti_consensus::{
-    Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Payload,
-    Position, Recovered, Runs, Sequence, SessionId, StagedChunk, StorageEngine, StorageError, Term,
-    Write,
+use smalti_consensus::entries::{Batch, CommandsBuilder, Configuration, Entry, Payload, SessionId};
+use smalti_consensus::ids::{Generation, Index, Position, Runs, Sequence, Term};
+use smalti_consensus::storage::{
+    HardState, Manifest, Recovered, StagedChunk, StorageEngine, StorageError, Write,
 };
 use smalti_core::runtime::Disk;
 use smalti_core::{Wal, WalOptions};
@@ -175,7 +175,7 @@ fn write(round: u64) -> Write {
     let has_snapshot = round == 5;
     Write {
         hard_state: Some(HardState {
-            deletions: smalti_consensus::Deletions::NONE,
+            deletions: smalti_consensus::entries::Deletions::NONE,
             incarnation: Incarnation::from_bytes([1; 16]),
             boot: 1,
             runs: Runs::NONE.then(round),
@@ -203,7 +203,7 @@ fn entry(index: u64, nth: u64) -> Entry {
             session: SessionId(Index(2)),
             first: Sequence(index),
             acked_through: Sequence::ZERO,
-            time: smalti_consensus::LogTime::default(),
+            time: smalti_consensus::ids::LogTime::default(),
             commands: commands.take(),
         }),
     }

@@ -20,14 +20,14 @@ use smalti_base::wire::{
 };
 use smalti_consensus as consensus;
 use smalti_consensus::clients::{ClientOpening, ClientRequest, KeyFilter, LinkNumber, Service};
-use smalti_consensus::events::{
-    EventBatch, EventFollower, EventPosition, EventReply, EventStart, FollowStep,
+use smalti_consensus::entries::{
+    Batch, CommandsBuilder, Entry, Genesis, Payload, Rules, SessionId,
 };
+use smalti_consensus::event_log::{EventBatch, EventPosition, EventStart};
+use smalti_consensus::events::{EventFollower, EventReply, FollowStep};
+use smalti_consensus::ids::{Generation, Index, Member, Run, Sequence, Term};
 use smalti_consensus::keys::{GroupSession, OperatorKeys, OperatorProof, SessionKind};
-use smalti_consensus::{
-    Batch, CommandsBuilder, Entry, Envelope, Generation, Genesis, Index, Member, Payload, Rules,
-    Run, Sequence, SessionId, Term,
-};
+use smalti_consensus::messages::Envelope;
 use smalti_discovery::{
     Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
     SyncMessage, VerifiedEntry,
@@ -207,9 +207,9 @@ fn envelope(input: &[u8]) {
         return;
     };
     let batches = match envelope.message {
-        consensus::Message::Forward { batches } => batches,
-        consensus::Message::Append(consensus::Append { entries, .. })
-        | consensus::Message::Fetched { entries, .. } => {
+        consensus::messages::Message::Forward { batches } => batches,
+        consensus::messages::Message::Append(consensus::messages::Append { entries, .. })
+        | consensus::messages::Message::Fetched { entries, .. } => {
             let payloads = entries.into_iter().map(|entry| entry.payload);
             let batches = payloads.filter_map(|payload| match payload {
                 Payload::Commands(batch) => Some(batch),
@@ -526,18 +526,18 @@ fn event_messages() -> (ClientOpening, Vec<EventReply>) {
             count: 2,
             epoch: at(7).epoch,
             index: Index(3),
-            time: consensus::LogTime::default(),
-            digests: consensus::events::BatchDigests::default(),
+            time: consensus::ids::LogTime::default(),
+            digests: consensus::event_log::BatchDigests::default(),
             bytes: Bytes::from_static(b"\x03\0\0\0one\0\0\0\0"),
         }),
         EventReply::Filtered(consensus::events::FilteredEvents {
             first: 9,
             end: at(12),
-            before: consensus::events::EventDigest::default(),
-            after: consensus::events::EventDigest::default(),
+            before: consensus::event_log::EventDigest::default(),
+            after: consensus::event_log::EventDigest::default(),
             selected: vec![consensus::events::SelectedEvent {
                 offset: 10,
-                time: consensus::LogTime::default().wall,
+                time: consensus::ids::LogTime::default().wall,
                 message: Bytes::from_static(b"two"),
             }],
         }),
@@ -546,12 +546,12 @@ fn event_messages() -> (ClientOpening, Vec<EventReply>) {
     (request, replies)
 }
 
-fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
+fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::messages::Message)> {
     let member = Member {
         peer,
         incarnation: Incarnation::from_bytes([4; 16]),
     };
-    let position = consensus::Position {
+    let position = consensus::ids::Position {
         term: Term(2),
         index: Index(3),
     };
@@ -562,7 +562,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         session: SessionId(Index(2)),
         first: Sequence(1),
         acked_through: Sequence::ZERO,
-        time: smalti_consensus::LogTime::default(),
+        time: smalti_consensus::ids::LogTime::default(),
         commands: commands.take(),
     };
     let entry = Entry {
@@ -571,7 +571,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         payload: Payload::Commands(batch.clone()),
     };
     let genesis = Genesis {
-        retention: smalti_consensus::Retention::default(),
+        retention: smalti_consensus::entries::Retention::default(),
         rules: Rules::default(),
         group: GroupId::named("fuzz"),
         nonce: [7; 32],
@@ -583,7 +583,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
     vec![
         (
             "append",
-            consensus::Message::Append(consensus::Append {
+            consensus::messages::Message::Append(consensus::messages::Append {
                 term: Term(2),
                 previous: position,
                 entries: vec![entry],
@@ -595,13 +595,13 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         ),
         (
             "forward",
-            consensus::Message::Forward {
+            consensus::messages::Message::Forward {
                 batches: vec![batch],
             },
         ),
         (
             "genesis",
-            consensus::Message::Fetched {
+            consensus::messages::Message::Fetched {
                 first: Index(1),
                 entries: vec![Entry {
                     term: Term(1),
@@ -613,9 +613,9 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         ),
         (
             "merge",
-            consensus::Message::Merge(consensus::Merge::Summary {
+            consensus::messages::Message::Merge(consensus::messages::Merge::Summary {
                 round: 3,
-                summary: Box::new(consensus::Summary::empty(Generation(Digest::of(
+                summary: Box::new(consensus::entries::Summary::empty(Generation(Digest::of(
                     "fuzz",
                     &[b"other"],
                 )))),
@@ -623,7 +623,7 @@ fn envelopes(peer: PeerId) -> Vec<(&'static str, consensus::Message)> {
         ),
         (
             "chunk",
-            consensus::Message::Chunk {
+            consensus::messages::Message::Chunk {
                 position,
                 number: 0,
                 bytes: Some(Bytes::from_static(b"state")),

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::disk_error;
 use smalti_core::runtime::{Disk, DiskFile};
 

@@ -20,7 +20,7 @@ use rustls::time_provider::DefaultTimeProvider;
 use smalti_base::id::{NetworkId, SecretKey, record_node_name};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::discovery::HostAddr;
 use smalti_core::monitoring::Metrics;
 use smalti_core::runtime::{

@@ -13,12 +13,14 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
-use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{
-    ApplyContext, CallId, ChunkReader, ChunkStream, Config, Envelope, FrozenState, Identity, Input,
-    Job, LeadershipPreference, MemberOptions, Output, OutputsBuilder, ReplicatedState,
-    RestoreError, Role,
+use smalti_consensus::application::{
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
+use smalti_consensus::config::{Config, LeadershipPreference};
+use smalti_consensus::driver::{CallId, Identity, Input, Job, MemberOptions, Output, Role};
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::messages::Envelope;
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 use smalti_core::internal::InternalSettings;
 
 const COMMAND: [u8; 64] = [7; 64];

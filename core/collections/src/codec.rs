@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::time::Duration;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_base::wire;
-use smalti_consensus::RestoreError;
+use smalti_consensus::storage::RestoreError;
 
 use super::command::COMMAND_ITEMS_MAX;
 use super::keys::ReferenceKeys;

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::wire::{self, bounded_list};
-use smalti_consensus::COMMAND_LEN_MAX;
+use smalti_consensus::entries::COMMAND_LEN_MAX;
 
 use super::collection::{OutOfBounds, Reply};
 

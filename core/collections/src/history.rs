@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use smalti_consensus::Index;
+use smalti_consensus::ids::Index;
 
 /// The maximum number of retained changes.
 const CHANGES_MAX: usize = 16_384;

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::value::DecodeError;
-use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::ids::Index;
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::codec::{Decoder, ElementDecodeError};
 use super::collection::Collection;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::value::DecodeError;
 use smalti_base::wire::bounded_list::{self, BoundedVec};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use crate::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
 use crate::contents::{self, ContentsKind};

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::value::DecodeError;
 use smalti_base::wire;
-use smalti_consensus::{COMMAND_LEN_MAX, ChunkReader, ChunkStream, FrozenState, RestoreError};
+use smalti_consensus::application::{ChunkStream, FrozenState};
+use smalti_consensus::entries::COMMAND_LEN_MAX;
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::codec::{
     Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field, put,
@@ -24,7 +26,7 @@ use super::keys::ReferenceKeys;
 const ITEMS_MAX: u32 = 65_536;
 
 /// The number of chunks after which the chunk length doubles. This keeps the manifest of a very
-/// large collection within [its limit](smalti_consensus::CHUNKS_MAX).
+/// large collection within [its limit](smalti_consensus::storage::CHUNKS_MAX).
 const CHUNKS_PER_DOUBLING: usize = 16_384;
 
 /// The maximum number of times that the chunk length doubles, from 64 KiB to 4 MiB.

@@ -13,7 +13,7 @@ use std::task::Waker;
 
 use rb_interval_map::{Interval, IntervalMap};
 use smalti_base::mutant;
-use smalti_consensus::{Generation, Index, Version};
+use smalti_consensus::ids::{Generation, Index, Version};
 
 use crate::remote::size_of_row;
 use crate::{AnyChange, AnyKey, History, HistoryEntry, KeyRange, Row};

@@ -6,7 +6,7 @@ use smalti_base::Error;
 #[cfg(doc)]
 use smalti_base::ErrorKind;
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 use tokio::io::AsyncWrite;
 
 use super::client::AdminClient;

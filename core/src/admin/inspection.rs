@@ -9,8 +9,9 @@ use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::wire::bounded_list;
-use smalti_consensus::MEMBERS_MAX;
-use smalti_consensus::{Generation, Index, Role, Term};
+use smalti_consensus::driver::Role;
+use smalti_consensus::ids::{Generation, Index, Term};
+use smalti_consensus::messages::MEMBERS_MAX;
 
 use super::protocol::{AdminMessage, Exchange, exchange};
 use crate::collections::CollectionKind;

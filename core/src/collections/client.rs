@@ -12,7 +12,7 @@ use smalti_collections::remote::{
     CollectionQuery, CollectionReply, ElementTypes, EncodedRange, RowQuery,
 };
 use smalti_collections::{Collection, Key, Row, UndecodableValue, Value};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::access::CollectionAccess;
 use super::handle::Writer;

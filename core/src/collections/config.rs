@@ -3,8 +3,8 @@
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
+use smalti_consensus::config::{Config, LeadershipPreference};
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, LeadershipPreference};
 
 use super::{Cell, Collection, CollectionName, Map, Once, PriorityQueue, Set};
 use crate::groups::NAME_LEN_MAX;
@@ -179,8 +179,10 @@ impl CollectionConfig {
     /// is clamped to between 100 ms and one year.
     #[must_use]
     pub fn with_command_timeout(mut self, timeout: Duration) -> Self {
-        self.command_timeout =
-            timeout.clamp(Duration::from_millis(100), smalti_consensus::TIME_MAX);
+        self.command_timeout = timeout.clamp(
+            Duration::from_millis(100),
+            smalti_consensus::config::TIME_MAX,
+        );
         self
     }
 

@@ -12,8 +12,10 @@ use smalti_collections::remote::{
     VERSION_CHANGES_MAX, first_elements, next_rows, size_of_row,
 };
 use smalti_collections::{Collection, Row, WatchId, WatchItem, WatcherId, WatcherKind};
+use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{FRAGMENT_LEN, MESSAGE_LEN_MAX};
-use smalti_consensus::{Storage, Version, VersionLimit};
+use smalti_consensus::config::Storage;
+use smalti_consensus::ids::Version;
 
 use super::member::MemberShared;
 use super::{Cell, Map, Once, PriorityQueue, Set};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use smalti_base::Error;
 use smalti_base::id::StoreId;
 use smalti_collections::{ALL_KEYS, Collection, KeyRange, UndecodableValue, reply};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::access::{CollectionAccess, CommitResult};
 use super::error::WriteError;

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use smalti_base::time::Duration;
 use smalti_collections::reply::Stored;
 use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation as Operation, Value};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::handle::{Reader, Writer};
 use super::keys::{KeyBounds, erased};

@@ -9,10 +9,11 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_base::wire;
 use smalti_collections::{CollectionMachine, Command, Outcome, Response};
-use smalti_consensus::{
-    ApplyContext, ChunkReader, FrozenState, OutputsBuilder, ReplicatedState, RestoreError,
-    StateRefusal, Version,
+use smalti_consensus::application::{
+    ApplyContext, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
 };
+use smalti_consensus::ids::Version;
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::error::incompatible_key;
 use super::shared_snapshot::{Readers, SharedSnapshot};

@@ -106,7 +106,7 @@ pub use smalti_collections::{
     Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange, UndecodableValue,
     Value, VecChange,
 };
-pub use smalti_consensus::Version;
+pub use smalti_consensus::ids::Version;
 pub use vec::{VecClient, VecReader, VecWriter};
 pub use view::CollectionView;
 pub use watch::{Changed, Lagged, Watch};

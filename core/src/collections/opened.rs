@@ -10,7 +10,7 @@ use smalti_base::id::StoreId;
 use smalti_base::time::Duration;
 use smalti_collections::remote::ElementTypes;
 use smalti_collections::{Collection, CollectionMachine, Contents, KeyRange};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::access::CollectionAccess;
 use super::config::CollectionConfig;

@@ -11,7 +11,7 @@ use smalti_collections::remote::{
 };
 use smalti_collections::reply::{Layout, WasPresent};
 use smalti_collections::{Encode, Operations, Row};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::Batch;
 use super::access::CollectionAccess;

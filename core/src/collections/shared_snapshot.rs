@@ -18,7 +18,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_collections::{
     AnyChange, CollectionMachine, FrozenContents, History, KeyRange, Published, WatchId, WatchTable,
 };
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 use super::view::ErasedView;
 use crate::watch;
@@ -341,7 +341,8 @@ mod tests {
 
     use serde::{Deserialize, Serialize};
     use smalti_collections::{Outcome, Value};
-    use smalti_consensus::{ApplyContext, Generation, Index, Term};
+    use smalti_consensus::application::ApplyContext;
+    use smalti_consensus::ids::{Generation, Index, Term};
 
     use super::*;
     use crate::collections::kinds::{Batch, Map};

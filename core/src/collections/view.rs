@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use smalti_collections::{Collection, CollectionMachine, FrozenContents, UndecodableValue};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 
 /// An immutable snapshot of a collection and its version. Cloning a view is cheap.
 ///

@@ -14,7 +14,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire;
 use smalti_collections::remote::{CollectionReply, EncodedRange, RowQuery};
 use smalti_collections::{AnyChange, KeyRange, Row, WatchId, WatchItem, WatcherKind};
-use smalti_consensus::Version;
+use smalti_consensus::ids::Version;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 

@@ -6,11 +6,11 @@ use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::PeerId;
 use smalti_base::text::DisplayText;
 use smalti_base::value::{DecodeError, EncodeError};
-use smalti_consensus::VersionLimit;
+use smalti_consensus::application::{StateRefusal, VersionLimit};
 use smalti_consensus::clients::WATCHES_MAX;
-use smalti_consensus::{
-    COMMAND_LEN_MAX, Conflict, Generation, ReadError, StateRefusal, StopReason,
-};
+use smalti_consensus::driver::{ReadError, StopReason};
+use smalti_consensus::entries::{COMMAND_LEN_MAX, Conflict};
+use smalti_consensus::ids::Generation;
 
 pub use crate::task::stopped::Stopped;
 

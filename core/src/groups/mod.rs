@@ -96,15 +96,16 @@ pub(crate) use clients::{GroupAccess, MemberVerifier, WatchSlot, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub(crate) use error::empty_key;
 pub use error::{CommandError, QueryError, Stopped};
+pub use smalti_consensus::application::{ApplyContext, Effects};
 pub use smalti_consensus::bonds::{BondInfo, BondRefusal, BondState, Config as BondsConfig};
 pub(crate) use smalti_consensus::clients::{ReadAnswer, ReadMode};
+pub use smalti_consensus::config::{Config as ConsensusConfig, LeadershipPreference, Storage};
 pub use smalti_consensus::creation::Waiting;
+pub use smalti_consensus::driver::{MemberFlags, Role};
+pub use smalti_consensus::entries::{Conflict, Difference};
+pub use smalti_consensus::ids::{Generation, Index, Position as Cursor, Term, Version};
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
-pub use smalti_consensus::{
-    ApplyContext, ChunkReader, Config as ConsensusConfig, Conflict, Difference, Effects,
-    Generation, Index, LeadershipPreference, MemberFlags, Position as Cursor, RestoreError, Role,
-    Storage, Term, Version,
-};
+pub use smalti_consensus::storage::{ChunkReader, RestoreError};
 pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;
 pub use state::machine::{NoOp, Serialized, Snapshot, StateMachine};
@@ -124,7 +125,7 @@ pub(crate) use {
 pub use crate::admin::inspection::ListedGroup;
 pub use crate::streams::Events;
 pub use crate::task::condition::Condition;
-pub use smalti_consensus::Retention;
+pub use smalti_consensus::entries::Retention;
 
 /// The maximum length of a reported name, in bytes. Longer names are truncated, except for those of
 /// consumer groups, which have their own limit.

@@ -11,8 +11,10 @@ use futures_util::future::join_all;
 use smalti_base::Error;
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::Config;
+use smalti_consensus::entries::COMMAND_LEN_MAX;
 use smalti_consensus::keys::{GroupKey, WriteKey};
-use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config};
 
 use super::api::commands::BUDGET;
 use super::api::pending::COST_UNIT;

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use smalti_base::id::{PeerId, SecretKey};
 use smalti_base::wire::Alpn;
 pub use smalti_consensus::bonds::InternalBondSettings;
-pub use smalti_consensus::{InternalSettings, TransferError};
+pub use smalti_consensus::config::InternalSettings;
+pub use smalti_consensus::driver::TransferError;
 
 pub use crate::connections::link::Access;
 pub use crate::connections::{LinkError, PeerPath};

@@ -152,7 +152,7 @@ impl<'a, K: Key, V: Value> CollectionBuilder<'a, Leases<K, V>> {
     /// leader election. Nodes may use different values. The default is 10 s. The value is clamped
     /// to between 100 ms and one year.
     pub fn with_time_to_live(mut self, time_to_live: Duration) -> Self {
-        self.options.0 = Some(time_to_live.clamp(TTL_MIN, smalti_consensus::TIME_MAX));
+        self.options.0 = Some(time_to_live.clamp(TTL_MIN, smalti_consensus::config::TIME_MAX));
         self
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_collections::log::{LogControl, LogStats};
-use smalti_consensus::{Commands, CommandsBuilder};
+use smalti_consensus::entries::{Commands, CommandsBuilder};
 
 use super::machine::{LogCommand, LogOperation, LogShared};
 use crate::groups::metrics::GroupMetrics;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::time::WallTime;
 use smalti_collections::log::StoredMessage;
-use smalti_consensus::Generation;
-use smalti_consensus::events::EventBatch;
+use smalti_consensus::event_log::EventBatch;
+use smalti_consensus::ids::Generation;
 
 use super::admin::ExportedLog;
 use super::error::LogError;

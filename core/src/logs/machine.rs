@@ -17,10 +17,10 @@ use smalti_collections::log::{
     Appended, Deduplication, IdHash, LogControl, LogRefusal, LogState, MessageKey, WorkerCommand,
     WorkerReply, key_prefix,
 };
-use smalti_consensus::{
-    ApplyContext, ChunkReader, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
-    RestoreError,
+use smalti_consensus::application::{
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::workers::WorkersSlot;
 use crate::collections::LOG_KIND;

@@ -11,10 +11,10 @@ use smalti_base::mutant;
 use smalti_base::text::Name;
 use smalti_collections::log::split_key;
 use smalti_consensus::clients::{FollowEnd, GatewayRefusal, KeyFilter};
-use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventPosition, EventStart, FilteredEvents, FollowStep, PositionError,
-    SelectedEvent,
+use smalti_consensus::event_log::{
+    EventBatch, EventEpoch, EventPosition, EventStart, PositionError,
 };
+use smalti_consensus::events::{FilteredEvents, FollowStep, SelectedEvent};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{self, bounded_list};
 use smalti_collections::log::{BATCH_MAX, Claimant, LogChore, QUEUES_MAX, Queue, QueueName};
-use smalti_consensus::VersionLimit;
+use smalti_consensus::application::VersionLimit;
 
 use super::admin::ExportedLog;
 use super::fetch::{FetchError, MessageFetcher};

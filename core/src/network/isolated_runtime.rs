@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::wire::{Alpn, CloseCode};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_consensus::testing::InMemoryStorage;
 
 use super::NetworkBuilder;

@@ -54,7 +54,7 @@ pub use local_discovery::{DhtKeys, LocalDiscovery, Presence};
 pub use relay_paths::RelayPaths;
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
-pub use smalti_consensus::StorageError;
+pub use smalti_consensus::storage::StorageError;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
 pub use stores::{OpenStore, Stores};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_consensus::{StorageEngine, StorageError};
+use smalti_consensus::storage::{StorageEngine, StorageError};
 
 use super::{BoxFuture, Disk};
 

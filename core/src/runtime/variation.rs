@@ -1,7 +1,6 @@
 //! Smaller defaults with which a simulation reaches rarely executed code.
 
-use smalti_consensus::Config;
-use smalti_consensus::InternalSettings;
+use smalti_consensus::config::{Config, InternalSettings};
 
 /// Replacements for default settings. With the production defaults, a short test would never reach
 /// some code paths.

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 
 use crate::runtime::{Disk, DiskFile, Runtime, run_blocking};
 

@@ -30,9 +30,11 @@ use bytes::Bytes;
 use smalti_base::backoff::Backoff;
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_consensus::{
-    DiskLevel, DiskLimits, DownloadPart, Position, Recovered, StorageEngine, StorageError,
-    Verified, VerifyCursor, Write, WriteId,
+use smalti_consensus::driver::WriteId;
+use smalti_consensus::ids::Position;
+use smalti_consensus::limits::{DiskLevel, DiskLimits};
+use smalti_consensus::storage::{
+    DownloadPart, Recovered, StorageEngine, StorageError, Verified, VerifyCursor, Write,
 };
 
 use self::round::{StoreJob, TypedRead, is_transient};

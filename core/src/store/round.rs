@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
-use smalti_consensus::{
-    DiskLevel, DiskLimits, DownloadPart, Recovered, StorageEngine, StorageError, Write, WriteId,
-};
+use smalti_consensus::driver::WriteId;
+use smalti_consensus::limits::{DiskLevel, DiskLimits};
+use smalti_consensus::storage::{DownloadPart, Recovered, StorageEngine, StorageError, Write};
 
 use super::write_queue::WriteQueue;
 use crate::runtime::{BlockingWork, oneshot};

@@ -10,7 +10,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::Bytes;
 use smalti_base::id::{Incarnation, NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::{HardState, Position, Runs, StagedChunk, Term};
+use smalti_consensus::ids::{Position, Runs, Term};
+use smalti_consensus::storage::{HardState, StagedChunk};
 
 use super::*;
 use crate::runtime::{
@@ -152,7 +153,7 @@ fn name(group: &GroupId) -> &'static str {
 fn found() -> Recovered {
     Recovered {
         damage: None,
-        last_written: smalti_consensus::Index::ZERO,
+        last_written: smalti_consensus::ids::Index::ZERO,
         hard_state: hard_state(1),
         snapshot: None,
         entries: Vec::new(),
@@ -161,7 +162,7 @@ fn found() -> Recovered {
 
 fn hard_state(boot: u64) -> HardState {
     HardState {
-        deletions: smalti_consensus::Deletions::NONE,
+        deletions: smalti_consensus::entries::Deletions::NONE,
         is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,

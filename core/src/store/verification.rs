@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Duration;
-use smalti_consensus::{Damage, Index, VerifyCursor};
+use smalti_consensus::ids::Index;
+use smalti_consensus::storage::{Damage, VerifyCursor};
 
 use super::Store;
 use super::events::reader::{EventRead, EventStore};

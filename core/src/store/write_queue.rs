@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{DiskLevel, DiskLimits, Recovered, StorageEngine, StorageError};
+use smalti_consensus::limits::{DiskLevel, DiskLimits};
+use smalti_consensus::storage::{Recovered, StorageEngine, StorageError};
 use tokio::sync::Notify;
 
 use super::round::{CompletionGuard, JobReply, Round, StoreJob, close, is_transient};

@@ -86,7 +86,7 @@ pub use handle::Streams;
 pub(crate) use handle::{Subscriptions, start};
 pub use json::Json;
 pub use producer::{Producer, ProducerBuilder, ProducerError};
-pub use smalti_consensus::Retention;
+pub use smalti_consensus::entries::Retention;
 pub use smalti_messaging::datum::{Datum, DecodeError, EncodeError, Raw};
 pub use smalti_messaging::streams::consumer::Event as ConsumerEvent;
 pub use smalti_messaging::streams::criteria::{Field, Fields, Value};

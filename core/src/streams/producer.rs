@@ -12,7 +12,7 @@ use std::{fmt, vec};
 use futures_sink::Sink;
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{PeerId, StreamId};
-use smalti_consensus::Retention;
+use smalti_consensus::entries::Retention;
 use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;

@@ -2,7 +2,8 @@
 
 use smalti_base::text::DisplayText;
 use smalti_base::value::DecodeError;
-use smalti_consensus::{Difference, Index, Position};
+use smalti_consensus::entries::Difference;
+use smalti_consensus::ids::{Index, Position};
 
 /// The reason why a node, or one of its groups, collections or streams, has stopped.
 ///

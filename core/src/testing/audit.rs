@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use smalti_consensus::StorageEngine;
-use smalti_consensus::events::{EventBatch, EventRange, EventWrite};
+use smalti_consensus::event_log::{EventBatch, EventRange, EventWrite};
+use smalti_consensus::storage::StorageEngine;
 
 use crate::runtime::Disk;
 use crate::store::events::file::{FileRead, READ_LEN, read_range};

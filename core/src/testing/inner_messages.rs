@@ -8,7 +8,9 @@ use smalti_collections::leases::WAITING_CLAIMS_MAX;
 use smalti_collections::log::{BATCH_MAX, ConsumerSettings, LogControl, LogRefusal, LogState};
 use smalti_collections::remote::{CollectionReply, ElementTypes, KEY_CANDIDATES_MAX};
 use smalti_collections::{COMMAND_ITEMS_MAX, Collection, CollectionMachine, Command, Response};
-use smalti_consensus::{ApplyContext, Config, Effects, Index, Term};
+use smalti_consensus::application::{ApplyContext, Effects};
+use smalti_consensus::config::Config;
+use smalti_consensus::ids::{Index, Term};
 
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{Map, PriorityQueue, Vec as Items};

@@ -7,15 +7,20 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire::{decode, encode};
-use smalti_consensus::events::{EventEpoch, EventRange};
-use smalti_consensus::testing::{Packet, peer};
-use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Batch, Commands, CommandsBuilder, Configuration, Entry,
-    Envelope, EventsReply, Generation, Genesis, Hello, Index, Intent, LeadershipPreference,
-    Manifest, Member, Merge, Message, Payload, Position, ProbeMessage, Rules, Run, Runs, Sequence,
-    SessionId, SessionOwner, SharedOptions, Status, Storage, Term, Vote, VoteRequest, VoterChange,
-    Winner,
+use smalti_consensus::config::{LeadershipPreference, Storage};
+use smalti_consensus::driver::Status;
+use smalti_consensus::entries::{
+    Batch, Commands, CommandsBuilder, Configuration, Entry, Genesis, Payload, Rules, SessionId,
+    SessionOwner, SharedOptions, VoterChange, Winner,
 };
+use smalti_consensus::event_log::{EventEpoch, EventRange};
+use smalti_consensus::ids::{Generation, Index, Member, Position, Run, Runs, Sequence, Term};
+use smalti_consensus::messages::{
+    Append, AppendOutcome, AppendReply, Envelope, EventsReply, Hello, Intent, Merge, Message,
+    ProbeMessage, Vote, VoteRequest,
+};
+use smalti_consensus::storage::Manifest;
+use smalti_consensus::testing::{Packet, peer};
 
 use super::Group;
 use crate::script::Script;
@@ -275,7 +280,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             ..self.member()
         };
         Genesis {
-            retention: smalti_consensus::Retention::default(),
+            retention: smalti_consensus::entries::Retention::default(),
             rules: self.rules(),
             group: GroupId::from("fuzz"),
             nonce: [self.script.byte(); 32],
@@ -310,7 +315,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             session,
             first: Sequence(self.number(1)),
             acked_through: Sequence(self.number(0)),
-            time: smalti_consensus::LogTime::default(),
+            time: smalti_consensus::ids::LogTime::default(),
             commands: self.commands(),
         }
     }
@@ -333,16 +338,16 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             13 => Payload::Established,
             14 => Payload::SharedName(self.name()),
             15 => Payload::Tick(
-                smalti_consensus::LogTime {
+                smalti_consensus::ids::LogTime {
                     wall: WallTime::from_micros(self.number(1)),
                     elapsed: self.number(1),
                 },
-                Box::new(smalti_consensus::EventLimits {
+                Box::new(smalti_consensus::entries::EventLimits {
                     floor: self.number(0),
                     retention: if self.chance(2) {
-                        smalti_consensus::Retention::default().max_messages(self.number(0))
+                        smalti_consensus::entries::Retention::default().max_messages(self.number(0))
                     } else {
-                        smalti_consensus::Retention::default()
+                        smalti_consensus::entries::Retention::default()
                     },
                 }),
             ),
@@ -408,14 +413,14 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             },
             intent: self.intent(),
             disk: match self.script.below(8) {
-                6 => smalti_consensus::DiskLevel::Low,
-                7 => smalti_consensus::DiskLevel::Exhausted,
-                _ => smalti_consensus::DiskLevel::Normal,
+                6 => smalti_consensus::limits::DiskLevel::Low,
+                7 => smalti_consensus::limits::DiskLevel::Exhausted,
+                _ => smalti_consensus::limits::DiskLevel::Normal,
             },
             ping: self.number(2),
             pong: self.number(2),
             awaits_ack: self.chance(2),
-            zone: (self.status.term.0 % 2 == 1).then(|| smalti_consensus::Zone::of("forged")),
+            zone: (self.status.term.0 % 2 == 1).then(|| smalti_consensus::ids::Zone::of("forged")),
             is_standby: self.status.term.0 % 3 == 2,
             voter_names: Vec::new(),
             clock: None,

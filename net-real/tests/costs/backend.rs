@@ -14,7 +14,7 @@ use smalti::internal::udp::{RecvMeta, Transmit};
 use smalti::internal::{AsyncUdpSocket, OsDisk, UdpPoller, runtime_with_socket};
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::runtime::{
     BindError, BlockingWork, BoxFuture, Disk, DiskFile, Endpoint, EndpointConfig, Entropy,
     OpenStore, Spawner, Stores, TimeSource, Transport,

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_base::time::{Instant, WallTime};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::Backend;
 use smalti_core::buggify::BuggifyPoint;
 use smalti_core::discovery::HostAddr;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use smalti_base::wire::WIRE_VERSIONS;
-use smalti_consensus::RULES_RELEASE;
+use smalti_consensus::entries::RULES_RELEASE;
 use smalti_core::testing::FORMAT_VERSION;
 use smalti_sim::Simulation;
 

@@ -1,10 +1,10 @@
 //! Checks that each failed request has a cause in the schedule that explains its error.
 
+use smalti_consensus::config::{LeadershipPreference, Storage};
+use smalti_consensus::driver::{CallId, Outcome, ReadError, Rejection, Role};
+use smalti_consensus::entries::GenerationPhase;
+use smalti_consensus::ids::{Member, Term};
 use smalti_consensus::testing::Majorities;
-use smalti_consensus::{
-    CallId, GenerationPhase, LeadershipPreference, Member, Outcome, ReadError, Rejection, Role,
-    Storage, Term,
-};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::LinkFaults;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::driver::{CallId, Input, Outcome, ReadId};
+use smalti_consensus::entries::CommandsBuilder;
+use smalti_consensus::ids::{Generation, Index};
 use smalti_consensus::testing::{Command, CommandId, Harness, Operation, value_of};
-use smalti_consensus::{
-    CallId, CommandsBuilder, Generation, Index, Input, LeadershipPreference, Outcome, ReadId,
-};
 use smalti_sim::rng::{Streams, below, chance, exponential};
 use smalti_sim::time::SimTime;
 use smalti_sim::{NodeIndex, OperationId};

@@ -8,15 +8,18 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
 use smalti_base::time::WallTime;
 use smalti_base::unique_id;
+use smalti_consensus::config::{Config, LeadershipPreference, ReplicationLimits, Storage};
+use smalti_consensus::driver::{
+    Creation, Discarded, Event, Input, JobId, Outcome, Output, StopReason,
+};
+use smalti_consensus::entries::GenerationPhase;
 use smalti_consensus::group::DepartedReply;
+use smalti_consensus::ids::{Generation, Index, Member};
+use smalti_consensus::messages::{Envelope, Message, Vote};
+use smalti_consensus::storage::StorageError;
 use smalti_consensus::testing::{
     Boot, Disk, Harness, LastStatus, LedgerOptions, MemberBehavior, Node, RegisterOptions,
     Registers,
-};
-use smalti_consensus::{
-    Config, Creation, Discarded, Envelope, Event, Generation, GenerationPhase, Index, Input, JobId,
-    LeadershipPreference, Member, Message, Outcome, Output, ReplicationLimits, StopReason, Storage,
-    StorageError, Vote,
 };
 use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::Fault;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::driver::Input;
+use smalti_consensus::storage::StorageError;
 use smalti_consensus::testing::Disk;
-use smalti_consensus::{Input, StorageError};
 use smalti_sim::rng::{below, between};
 
 /// Decides when the writes on a [`Disk`] become durable, and when the disk fails.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use smalti_base::Machine;
 use smalti_base::time::Instant;
+use smalti_consensus::driver::{Input, Output};
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{Input, Output};
 
 use super::rules::RuleChecker;
 
@@ -96,7 +96,7 @@ impl Machine for MemberDriver {
 mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
-    use smalti_consensus::Config;
+    use smalti_consensus::config::Config;
     use smalti_consensus::testing::{Boot, RegisterOptions, Registers};
     use smalti_sim::NodeIndex;
     use smalti_sim::rng::Streams;

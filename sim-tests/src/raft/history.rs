@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use smalti_consensus::ids::{Generation, Index};
 use smalti_consensus::testing::{Command, CommandId, Ledger, Operation, value_of};
-use smalti_consensus::{Generation, Index};
 use smalti_sim::history::{ClientId, History};
 use smalti_sim::linearizability::{CheckResult, Checker, Model};
 use smalti_sim::time::SimTime;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use rand::Rng;
+use smalti_consensus::driver::{Job, JobId};
 use smalti_consensus::testing::Boot;
-use smalti_consensus::{Job, JobId};
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::{between, chance};
 

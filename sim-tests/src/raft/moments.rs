@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use smalti_consensus::driver::{Role, Status};
+use smalti_consensus::messages::{Merge, Message, ProbeMessage};
 use smalti_consensus::testing::LastStatus;
-use smalti_consensus::{Merge, Message, ProbeMessage, Role, Status};
 use smalti_sim::NodeIndex;
 
 /// A step of one node, which is called the subject of the moment.

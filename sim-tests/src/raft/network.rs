@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Entry, Envelope, Input, Message, Priority};
+use smalti_consensus::driver::Input;
+use smalti_consensus::entries::Entry;
+use smalti_consensus::messages::{Envelope, Message, Priority};
 use smalti_sim::NodeIndex;
 use smalti_sim::rng::chance;
 use smalti_sim::time::SimTime;

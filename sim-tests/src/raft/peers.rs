@@ -56,7 +56,7 @@ static PEERS: std::sync::LazyLock<[PeerId; NODES_MAX]> = std::sync::LazyLock::ne
 #[cfg(test)]
 mod tests {
     use smalti_base::id::Incarnation;
-    use smalti_consensus::Member;
+    use smalti_consensus::ids::Member;
     use smalti_sim::rng::Streams;
 
     use super::*;

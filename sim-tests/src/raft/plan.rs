@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, LeadershipPreference, ReplicationLimits, Storage};
+use smalti_consensus::config::{Config, LeadershipPreference, ReplicationLimits, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, FaultPlan, FaultSchedule, Latency, LinkFaults};

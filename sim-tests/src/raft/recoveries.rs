@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
+use smalti_consensus::driver::{Recovery, Role};
+use smalti_consensus::entries::Configuration;
+use smalti_consensus::ids::{Generation, Index, Member, Position, Version};
+use smalti_consensus::messages::{Envelope, Message, ProbeMessage, Vote};
 use smalti_consensus::testing::{
     Command, CommandId, Harness, LastStatus, Ledger, Majorities, Recorded as _, Registers, value_of,
-};
-use smalti_consensus::{
-    Configuration, Envelope, Generation, Index, Member, Message, Position, ProbeMessage, Recovery,
-    Role, Version, Vote,
 };
 use smalti_sim::NodeIndex;
 

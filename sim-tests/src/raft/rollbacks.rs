@@ -9,7 +9,7 @@
 //! the voters in its configuration, so all members must also agree on whether the node votes.
 //! Scenarios must ensure these conditions.
 
-use smalti_consensus::Run;
+use smalti_consensus::ids::Run;
 use smalti_consensus::testing::Image;
 use smalti_sim::NodeIndex;
 

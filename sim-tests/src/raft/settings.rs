@@ -1,7 +1,7 @@
 //! Generates different settings for each member.
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 use smalti_core::internal::InternalSettings;
 use smalti_sim::rng::{below, chance};
 

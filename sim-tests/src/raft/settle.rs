@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::driver::CallId;
+use smalti_consensus::entries::{Configuration, Payload};
 use smalti_consensus::group::DepartedMember;
+use smalti_consensus::ids::{Generation, Index, Member};
 use smalti_consensus::testing::{Recorded as _, Registers};
-use smalti_consensus::{
-    CallId, Configuration, Generation, Index, LeadershipPreference, Member, Payload,
-};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, FaultEvent};
 use smalti_sim::rng::{below, chance};

@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::driver::{CallId, Status};
+use smalti_consensus::ids::{Generation, Term};
 use smalti_consensus::testing::Majorities;
-use smalti_consensus::{CallId, Generation, LeadershipPreference, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::Fault;
 use smalti_sim::rng::{below, chance};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, Storage};
+use smalti_consensus::config::{Config, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Churn, Fault, FaultEvent, Latency, LinkFaults};

@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use smalti_base::id::{Incarnation, PeerId};
+use smalti_consensus::config::ReachedLimits;
+use smalti_consensus::driver::{Role, Status};
+use smalti_consensus::entries::GenerationPhase;
+use smalti_consensus::ids::{Position, Term};
 use smalti_consensus::testing::Registers;
-use smalti_consensus::{GenerationPhase, Position, ReachedLimits, Role, Status, Term};
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
 

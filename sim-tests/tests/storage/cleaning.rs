@@ -1,7 +1,7 @@
 //! The removal of dead records.
 
 use smalti_base::{Mutant, assert_noticed};
-use smalti_consensus::{StorageEngine, StorageError};
+use smalti_consensus::storage::{StorageEngine, StorageError};
 use smalti_core::Wal;
 use smalti_sim::disk::DiskFaults;
 

@@ -3,8 +3,8 @@
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::GroupId;
+use smalti_consensus::storage::{StorageEngine, StorageError, Write};
 use smalti_consensus::testing::InMemoryStorage;
-use smalti_consensus::{StorageEngine, StorageError, Write};
 use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;
 use smalti_sim::rng::Streams;

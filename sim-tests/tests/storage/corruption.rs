@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use smalti_base::id::GroupId;
-use smalti_consensus::{StorageEngine, StorageError, Write};
+use smalti_consensus::storage::{StorageEngine, StorageError, Write};
 use smalti_core::Wal;
 use smalti_core::runtime::Disk;
 use smalti_sim::disk::SimDisk;

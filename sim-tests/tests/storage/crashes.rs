@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{StorageEngine, StorageError};
+use smalti_consensus::storage::{StorageEngine, StorageError};
 use smalti_core::Wal;
 use smalti_sim::disk::{DiskFaults, SimDisk};
 use smalti_sim::rng::Streams;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::RngExt;
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::runtime::Disk;
 use smalti_sim::disk::{DiskFaults, SimDisk};
 

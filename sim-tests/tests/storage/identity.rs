@@ -1,7 +1,7 @@
 //! The owner of a data directory, and the two copies of its identity.
 
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::{Wal, WalOptions};
 
 use crate::storage::writes::with_log;

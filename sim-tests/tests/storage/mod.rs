@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
-use smalti_consensus::{Recovered, StorageEngine, StorageError};
+use smalti_consensus::storage::{Recovered, StorageEngine, StorageError};
 use smalti_core::runtime::Disk;
 use smalti_core::{Wal, WalOptions};
 use smalti_sim::disk::SimDisk;

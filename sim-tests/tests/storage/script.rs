@@ -6,12 +6,12 @@ use bytes::Bytes;
 use rand::{Rng, RngExt};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
-use smalti_consensus::testing::StoreImage;
-use smalti_consensus::{
-    Batch, CommandsBuilder, Configuration, Entry, Generation, HardState, Index, Manifest, Member,
-    Payload, Position, Run, Runs, Seal, Sequence, SessionId, SessionOwner, StagedChunk, Summary,
-    Term, Write,
+use smalti_consensus::entries::{
+    Batch, CommandsBuilder, Configuration, Entry, Payload, Seal, SessionId, SessionOwner, Summary,
 };
+use smalti_consensus::ids::{Generation, Index, Member, Position, Run, Runs, Sequence, Term};
+use smalti_consensus::storage::{HardState, Manifest, StagedChunk, Write};
+use smalti_consensus::testing::StoreImage;
 
 use crate::storage::Contents;
 
@@ -214,7 +214,7 @@ impl ChangeGenerator {
                     session: SessionId(Index(2)),
                     first: Sequence(index.0),
                     acked_through: Sequence(0),
-                    time: smalti_consensus::LogTime::default(),
+                    time: smalti_consensus::ids::LogTime::default(),
                     commands: commands.take(),
                 })
             }
@@ -228,7 +228,7 @@ impl ChangeGenerator {
 
     pub(crate) fn hard_state(&mut self) -> HardState {
         HardState {
-            deletions: smalti_consensus::Deletions::NONE,
+            deletions: smalti_consensus::entries::Deletions::NONE,
             incarnation: Incarnation::from_rng(&mut self.rng),
             boot: self.rng.random_range(1..9),
             is_suspended: false,

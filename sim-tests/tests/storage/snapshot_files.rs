@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::{Mutant, assert_noticed};
-use smalti_consensus::{Chunk, DownloadPart, StorageEngine, StorageError, Write};
+use smalti_consensus::storage::{Chunk, DownloadPart, StorageEngine, StorageError, Write};
 use smalti_core::Wal;
 use smalti_core::runtime::Disk;
 use smalti_sim::disk::DiskFaults;

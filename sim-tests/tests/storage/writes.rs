@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, GroupId};
-use smalti_consensus::{
-    Batch, CommandsBuilder, Configuration, Entry, Generation, Index, Manifest, Payload, Position,
-    Sequence, SessionId, StagedChunk, StorageError, Term, Write,
-};
+use smalti_consensus::entries::{Batch, CommandsBuilder, Configuration, Entry, Payload, SessionId};
+use smalti_consensus::ids::{Generation, Index, Position, Sequence, Term};
+use smalti_consensus::storage::{Manifest, StagedChunk, StorageError, Write};
 use smalti_core::Wal;
 
 use crate::storage::crashes::StoreRun;
@@ -39,7 +38,7 @@ pub(crate) fn entry(index: u64, len: usize) -> Entry {
             session: SessionId(Index(1)),
             first: Sequence(index),
             acked_through: Sequence::ZERO,
-            time: smalti_consensus::LogTime::default(),
+            time: smalti_consensus::ids::LogTime::default(),
             commands: commands.take(),
         }),
     }

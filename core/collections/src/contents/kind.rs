@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use smalti_consensus::ApplyContext;
+use smalti_consensus::application::ApplyContext;
 
 use super::AnyChange;
 use crate::caller::CommandCaller;

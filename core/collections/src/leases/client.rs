@@ -7,7 +7,7 @@ use smalti_base::Mutant;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::Generation;
+use smalti_consensus::ids::Generation;
 
 use super::table::{
     ClaimId, Header, LeaseOperation, LeaseRequest, RELEASES_MAX, Update, UpdateReply,

@@ -3,7 +3,7 @@
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
-use smalti_consensus::Generation;
+use smalti_consensus::ids::Generation;
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;

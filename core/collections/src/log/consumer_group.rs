@@ -25,7 +25,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, WallTime};
-use smalti_consensus::{ApplyContext, Config, TIME_MAX};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::{Config, TIME_MAX};
 
 use super::commands::{
     ClaimRequest, Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId, to_reason,

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
-use smalti_consensus::{ApplyContext, Config};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::Config;
 
 /// The maximum number of ids that a log remembers.
 pub(super) const IDS_MAX: usize = 1_000_000;

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::Duration;
-use smalti_consensus::{ApplyContext, Config};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::Config;
 
 use super::ids::IdHash;
 

@@ -8,7 +8,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{ApplyContext, Config};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::Config;
 
 use super::commands::{
     CHORE_LEN_MAX, CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl,

@@ -11,7 +11,10 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::{Mutant, MutantTest, assert_noticed, wire};
-use smalti_consensus::{ApplyContext, COMMAND_LEN_MAX, Config, Effects, Index, Retention, Term};
+use smalti_consensus::application::{ApplyContext, Effects};
+use smalti_consensus::config::Config;
+use smalti_consensus::entries::{COMMAND_LEN_MAX, Retention};
+use smalti_consensus::ids::{Index, Term};
 
 use super::*;
 use crate::sessions::{Moment, SessionExpiry};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 
 use super::commands::{
     BATCH_MAX, CLAIMS_MAX, ClaimRequest, Claimant, Claimed, ConsumerId, Grant, QUEUES_MAX, Queue,

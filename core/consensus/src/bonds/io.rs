@@ -9,8 +9,8 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, Side};
 
 use super::messages::{Frame, LinkStream};
-use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
+use crate::messages::Priority;
 
 /// The id of a link on this node. The driver assigns ids and never reuses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -16,7 +16,7 @@ use super::outbox::QueuedItem;
 use super::peer::{BondsContext, Interest};
 use super::reassembly::Reassembly;
 use super::transmitter::Transmitter;
-use crate::Priority;
+use crate::messages::Priority;
 
 /// The maximum number of redundant or rejected offers within one link timeout. Exceeding the limit
 /// is a protocol violation.

@@ -20,8 +20,8 @@ use super::ordering::ReceivedFrame;
 use super::peer::{BondKeys, BondPeer, BondsContext, Dial, Membership};
 use super::ping_sync::PingSync;
 use super::proof::WriteGuard;
-use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
+use crate::messages::Priority;
 
 /// The maximum number of links to peers with which this node shares no known group. Further such
 /// links are closed immediately.

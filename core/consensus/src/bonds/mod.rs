@@ -7,9 +7,9 @@
 //! that short messages do not wait for bulk data.
 //!
 //! Messages are lost if their link fails or its send queue overflows. On one link, a group's
-//! messages arrive at most once, and in order except that [control](crate::Priority::Control)
-//! messages overtake a backlog. The book's page on bonds describes the handshake and the data to
-//! which a proof is bound.
+//! messages arrive at most once, and in order except that
+//! [control](crate::messages::Priority::Control) messages overtake a backlog. The book's page on
+//! bonds describes the handshake and the data to which a proof is bound.
 
 mod config;
 mod io;
@@ -22,6 +22,7 @@ mod peer;
 mod ping_sync;
 mod proof;
 mod reassembly;
+mod throughput;
 mod transmitter;
 mod window;
 

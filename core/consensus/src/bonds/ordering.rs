@@ -7,8 +7,8 @@
 //! - A bulk frame follows all earlier control frames.
 //! - An item on the control stream follows the earlier bulk data of its group. The items of
 //!   other groups pass it.
-//! - A [control message](crate::Priority::Control) follows only the group's *barriers*, which are
-//!   its handshake items and its other control messages, such as a hello.
+//! - A [control message](crate::messages::Priority::Control) follows only the group's *barriers*,
+//!   which are its handshake items and its other control messages, such as a hello.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -24,8 +24,8 @@ use smalti_base::wire::Side;
 pub use self::node::{BondsNode, instant_transport};
 use self::order::OrderChecker;
 use super::*;
-use crate::Priority;
 use crate::keys::{GroupKey, WriteAccess};
+use crate::messages::Priority;
 
 /// One second.
 pub const SECOND: Duration = Duration::from_secs(1);

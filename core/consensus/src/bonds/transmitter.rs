@@ -14,7 +14,7 @@ use super::messages::{Ack, LinkStream, Offsets};
 use super::outbox::{Outbox, QueuedItem};
 use super::peer::BondsContext;
 use super::window::{ACK_BYTES, Receipts, SendWindow};
-use crate::Priority;
+use crate::messages::Priority;
 
 /// The maximum number of frames per stream that the transport has not accepted yet. The transport
 /// writes one frame while the next one is ready.

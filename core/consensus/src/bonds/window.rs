@@ -13,7 +13,7 @@
 use smalti_base::time::{Duration, Instant};
 
 use super::messages::{Ack, FRAGMENT_LEN, LinkStream, Offsets};
-use crate::common::throughput::Throughput;
+use super::throughput::Throughput;
 
 /// The window of an idle link, in bytes. The window of a busy link covers the bytes that arrived
 /// within the last horizon, plus those that the receiver may not have acknowledged yet.

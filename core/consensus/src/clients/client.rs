@@ -12,11 +12,11 @@ use super::protocol::{
     ClientMessage, FRAGMENT_LEN, GatewayMessage, GatewayStatus, MESSAGE_LEN_MAX, READS_MAX,
 };
 use super::selection::SelectionInput;
+use crate::config::Config;
+use crate::driver::{CallId, Outcome, Rejection};
+use crate::entries::{Commands, SEQUENCE_MAX, SessionOwner};
+use crate::ids::{Generation, Index, Term, Version};
 use crate::replica::{Applied, SessionClient};
-use crate::{
-    CallId, Commands, Config, Generation, Index, Outcome, Rejection, SEQUENCE_MAX, SessionOwner,
-    Term, Version,
-};
 
 /// The minimum interval at which a client reconsiders its gateway. Each client adds up to twice as
 /// much, so that they do not all move at once.

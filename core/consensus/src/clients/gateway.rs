@@ -6,11 +6,10 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 
 use super::protocol::{ClientId, ClientMessage, GatewayMessage, GatewayRefusal, GatewayStatus};
+use crate::config::Config;
+use crate::entries::{Batch, COMMAND_LEN_MAX, CommandKind, Deletions, SessionId, SessionOwner};
+use crate::ids::{Generation, Index, Member, Run, Sequence, Version};
 use crate::replica::{Applied, Replica};
-use crate::{
-    Batch, COMMAND_LEN_MAX, CommandKind, Config, Deletions, Generation, Index, Member, Run,
-    Sequence, SessionId, SessionOwner, Version,
-};
 
 /// The size of the outputs in bytes at which a report is split.
 const REPORT_BYTES: usize = 256 << 10;

@@ -26,4 +26,3 @@ pub use self::selection::{
     Candidate, MemberSelection, RequestPurpose, SelectionInput, SelectionOutput,
 };
 pub use self::stream::{ClientStream, GatewayHealth, OFFLINE_TIMEOUT, ResultParts, StreamBacklog};
-pub use crate::replica::Applied;

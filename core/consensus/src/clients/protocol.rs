@@ -14,11 +14,12 @@ use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
 use smalti_base::wire::Alpn;
 
-use crate::VersionLimit;
+use crate::application::VersionLimit;
+use crate::entries::{Batch, COMMAND_LEN_MAX, SessionId};
+use crate::event_log::{EventStart, PositionError};
+use crate::ids::{Generation, Member, Sequence, Term, Version};
 use crate::keys::{MemberProof, OperatorProof};
 use crate::replica::Applied;
-use crate::{Batch, COMMAND_LEN_MAX, Generation, Member, Sequence, SessionId, Term, Version};
-use crate::{EventStart, PositionError};
 
 /// The ALPN of the protocol.
 pub const CLIENTS_ALPN: Alpn = Alpn::new("/smalti/clients/1");

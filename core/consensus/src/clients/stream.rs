@@ -9,8 +9,8 @@ use super::protocol::{
     ClientMessage, ClientTraffic, FRAGMENT_LEN, GatewayMessage, GatewayRefusal, IDLE_INTERVAL,
     MESSAGE_LEN_MAX, READS_MAX, RESULT_STREAMS, WATCHES_MAX,
 };
+use crate::ids::{Index, Version};
 use crate::replica::Applied;
-use crate::{Index, Version};
 
 /// The number of consecutive idle intervals for which a client may accept no data. It limits how
 /// long a read retains an old version of the state.

@@ -5,14 +5,13 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::{Mutant, assert_noticed};
 
 use super::*;
-use crate::InternalSettings;
-use crate::VersionLimit;
+use crate::application::VersionLimit;
+use crate::config::{Config, InternalSettings};
+use crate::driver::{CallId, Outcome};
+use crate::entries::{Entry, Payload, SessionId, SessionOwner};
+use crate::ids::{Generation, Index, Term, Version};
 use crate::replica::Replica;
 use crate::replica::testing::{TestList, batch, entry, genesis_with, owner};
-use crate::{
-    CallId, Config, Entry, Generation, Index, Outcome, Payload, SessionId, SessionOwner, Term,
-    Version,
-};
 
 const CLIENT: PeerId = PeerId::from_bytes([9; 32]);
 const STREAM: ClientId = ClientId(0);
@@ -53,10 +52,13 @@ impl TestGateway {
     fn turn(&mut self, log: &mut Vec<Entry>, messages: Vec<ClientMessage>) -> Vec<GatewayMessage> {
         for message in messages {
             let last = Index(log.len() as u64);
-            match self
-                .machine
-                .receive(&self.config, STREAM, message, last, &crate::Deletions::NONE)
-            {
+            match self.machine.receive(
+                &self.config,
+                STREAM,
+                message,
+                last,
+                &crate::entries::Deletions::NONE,
+            ) {
                 Some(Forwarded::Open(owner)) => push(log, Payload::Open(owner)),
                 Some(Forwarded::Commands(batch)) => push(log, Payload::Commands(batch)),
                 None => {}
@@ -148,7 +150,7 @@ fn a_lack_of_voters_rejects_only_the_commands_that_are_not_in_the_log() {
     execute(&mut client, 3);
     gateway.serve(&mut log, &mut client);
     for call in [2, 3] {
-        let rejected = Outcome::Rejected(crate::Rejection::NotEnoughVoters);
+        let rejected = Outcome::Rejected(crate::driver::Rejection::NotEnoughVoters);
         assert_eq!(client.poll_ended(), Some((CallId(call), rejected)));
     }
     assert_eq!(gateway.replica.commands(), 2);

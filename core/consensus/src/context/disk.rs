@@ -4,7 +4,11 @@ use std::collections::VecDeque;
 
 use smalti_base::id::PeerId;
 
-use crate::{Entry, Envelope, HardState, Index, Manifest, Output, StagedChunk, Write, WriteId};
+use crate::driver::{Output, WriteId};
+use crate::entries::Entry;
+use crate::ids::Index;
+use crate::messages::Envelope;
+use crate::storage::{HardState, Manifest, StagedChunk, Write};
 
 /// The maximum number of messages that wait for a write.
 const HELD_MAX: usize = 4_096;
@@ -257,7 +261,9 @@ mod tests {
     use smalti_base::id::{Digest, Incarnation};
 
     use super::*;
-    use crate::{Configuration, Generation, Message, Position, Run, Term};
+    use crate::entries::Configuration;
+    use crate::ids::{Generation, Position, Run, Term};
+    use crate::messages::Message;
 
     #[test]
     fn stalled_disk_holds_only_the_newest_messages() {

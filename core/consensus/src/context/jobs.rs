@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use smalti_base::id::{Incarnation, PeerId};
 
-use crate::{EventRange, Generation, JobId, Position};
+use crate::driver::JobId;
+use crate::event_log::EventRange;
+use crate::ids::{Generation, Position};
 
 /// The reason for which a job was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,11 +28,13 @@ use self::names::Names;
 use self::peer::LocalProfile;
 pub(crate) use self::peer::{Liveness, RaftPeer};
 use self::slowness::Slowness;
-use crate::{
-    Capabilities, Config, Configuration, Deletions, Envelope, Event, Generation, HardState,
-    Identity, Index, Intent, Job, LocalName, Member, MemberOptions, Message, NodeLimits, Output,
-    ReachedLimits, Recovered, Replaced, Run, Storage, Term, WriteId,
-};
+use crate::config::{Config, ReachedLimits, Storage};
+use crate::driver::{Event, Identity, Job, MemberOptions, Output, Replaced, WriteId};
+use crate::entries::{Capabilities, Configuration, Deletions};
+use crate::ids::{Generation, Index, LocalName, Member, Run, Term};
+use crate::limits::NodeLimits;
+use crate::messages::{Envelope, Intent, Message};
+use crate::storage::{HardState, Recovered};
 
 /// The maximum number of departed members that are recorded. Each new departure also removes the
 /// records of members that are no longer voters.

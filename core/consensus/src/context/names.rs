@@ -11,7 +11,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::{Context, Liveness, RaftPeer};
-use crate::{LocalName, NamedVoter, NodeName, SharedNames};
+use crate::ids::{LocalName, NamedVoter, NodeName, SharedNames};
 
 /// The maximum time between the start of a process and the handling of a delayed message from its
 /// failed predecessor.

@@ -3,7 +3,10 @@
 use smalti_base::id::Incarnation;
 use smalti_base::time::{Duration, Instant};
 
-use crate::{DiskLevel, Generation, Index, Intent, LeadershipPreference, Run, Zone};
+use crate::config::LeadershipPreference;
+use crate::ids::{Generation, Index, Run, Zone};
+use crate::limits::DiskLevel;
+use crate::messages::Intent;
 
 /// The properties of the local node by which a leader selects the voters and its successor.
 #[derive(Clone, Copy, Debug)]
@@ -11,9 +14,9 @@ pub(crate) struct LocalProfile {
     pub(crate) preference: LeadershipPreference,
     pub(crate) intent: Intent,
     pub(crate) zone: Option<Zone>,
-    /// See [`Hello::is_standby`](crate::Hello::is_standby).
+    /// See [`Hello::is_standby`](crate::messages::Hello::is_standby).
     pub(crate) is_standby: bool,
-    /// See [`AppendReply::lacks_events`](crate::AppendReply::lacks_events).
+    /// See [`AppendReply::lacks_events`](crate::messages::AppendReply::lacks_events).
     pub(crate) lacks_events: bool,
 }
 

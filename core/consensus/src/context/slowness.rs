@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use smalti_base::time::Instant;
 
-use crate::Config;
+use crate::config::Config;
 
 /// The number of election timeouts after a pause for which a process does not count as fast.
 const MEMORY_TIMEOUTS: u32 = 10;

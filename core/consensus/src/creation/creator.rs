@@ -15,7 +15,9 @@ use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
 use super::peers::Peers;
 use super::proof::{Credential, Tombstones};
 use super::waiting::Waiting;
-use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
+use crate::config::Storage;
+use crate::driver::{Claim, Registration, Unconfirmed};
+use crate::entries::Deletions;
 
 /// The upper limit of the random delay after concurrent attempts have refused each other.
 const RETRY: Backoff = Backoff::exponential(Duration::from_millis(40), Duration::from_secs(3));

@@ -10,7 +10,10 @@ use smalti_base::wire::HostAddr;
 use super::messages::{RegistrarReply, RegistrarRequest, StoredTable};
 use super::proof::Prover;
 use super::waiting::Waiting;
-use crate::{Claim, Deletions, Generation, Storage};
+use crate::config::Storage;
+use crate::driver::Claim;
+use crate::entries::Deletions;
+use crate::ids::Generation;
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
@@ -198,7 +201,7 @@ pub enum Output {
 /// An output that concerns one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupOutput {
-    /// Create the group. See [`Creation`](crate::Creation).
+    /// Create the group. See [`Creation`](crate::driver::Creation).
     Create {
         /// The epoch of the new generation.
         epoch: u32,

@@ -11,7 +11,10 @@ use smalti_base::wire::bounded_list;
 
 use super::list::BootstrapList;
 use super::proof::{Credential, Tombstones};
-use crate::{Claim, Deletions, Generation, Storage};
+use crate::config::Storage;
+use crate::driver::Claim;
+use crate::entries::Deletions;
+use crate::ids::Generation;
 
 /// The number of rows at which a part of the table is full. Each group counts as several rows.
 pub(super) const PART_ROWS_MAX: usize = 64;

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId, SecretKey, Signature};
 use smalti_base::wire::{self, bounded_list};
 
+use crate::entries::Deletions;
+use crate::ids::Origin;
 use crate::keys::{GroupKey, PublicKey, WriteAccess};
 use crate::stored::Stored;
-use crate::{Deletions, Origin};
 
 /// The maximum number of generations in a registration.
 pub(super) const GENERATIONS_MAX: usize = 32;

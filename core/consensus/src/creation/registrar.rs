@@ -14,7 +14,8 @@ use super::messages::{
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
-use crate::{Claim, Deletions};
+use crate::driver::Claim;
+use crate::entries::Deletions;
 
 /// The maximum number of groups in the table, and the maximum number of rows.
 const TABLE_MAX: usize = 65_536;
@@ -646,9 +647,9 @@ mod tests {
     use smalti_base::id::SecretKey;
 
     use super::*;
-    use crate::Generation;
     use crate::creation::Prover;
     use crate::creation::proof::Tombstones;
+    use crate::ids::Generation;
     use crate::keys::{GroupKey, WriteAccess};
 
     const CLIENT: PeerId = PeerId::from_bytes([2; 32]);
@@ -686,7 +687,7 @@ mod tests {
             let statement = Statement {
                 sequence: 1,
                 name: "group".into(),
-                storage: crate::Storage::Durable,
+                storage: crate::config::Storage::Durable,
                 claim: Claim::None,
                 attempt: None,
                 credential,
@@ -724,7 +725,7 @@ mod tests {
             let statement = Statement {
                 sequence: 1,
                 name: "group".into(),
-                storage: crate::Storage::Durable,
+                storage: crate::config::Storage::Durable,
                 claim: Claim::None,
                 attempt: None,
                 credential: prover.credential(CLIENT, RUN),

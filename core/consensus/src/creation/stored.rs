@@ -7,11 +7,29 @@ use smalti_base::time::Duration;
 
 use super::messages::{DurableRegistration, Export, Row};
 use super::proof::{Credential, Tombstone, Tombstones};
+use crate::config::Storage;
+use crate::driver::{Claim, Registration, Unconfirmed};
+use crate::entries::Deletions;
+use crate::ids::Generation;
 use crate::keys::PublicKey;
 use crate::stored::{Stored, records};
-use crate::{Claim, Deletions, Generation, Storage};
 
 records! {
+    enum Claim {
+        None,
+        Candidate,
+        Member(registration: Registration),
+    }
+    struct Registration {
+        generation: Generation,
+        epoch: u32,
+        replaces: Vec<Generation>,
+        unconfirmed: Option<Unconfirmed>,
+    }
+    enum Unconfirmed {
+        Created,
+        Recovered,
+    }
     struct Export {
         record: Option<DurableRegistration>,
         name: String,

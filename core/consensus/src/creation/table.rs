@@ -10,7 +10,9 @@ use super::io::Config;
 use super::messages::{DurableRegistration, Export, NAMED_MAX, Obstacle, Row};
 use super::proof::Tombstones;
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
-use crate::{Claim, Deletions, Registration, Storage, Unconfirmed};
+use crate::config::Storage;
+use crate::driver::{Claim, Registration, Unconfirmed};
+use crate::entries::Deletions;
 
 /// A past moment, which may precede the start of this node's clock.
 #[derive(Clone, Copy, Debug)]

@@ -19,10 +19,12 @@ use smalti_base::testing::{Adapter, Network, Packet};
 use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
 
+use crate::config::Storage;
 use crate::creation::messages::ToRegistrar;
 use crate::creation::*;
+use crate::driver::{Claim, Registration, Unconfirmed};
+use crate::ids::Generation;
 use crate::keys::{GroupKey, WriteAccess, WriteKey};
-use crate::{Claim, Generation, Registration, Storage, Unconfirmed};
 
 const KEY: GroupKey = GroupKey::from_bytes([1; 32]);
 const WRITE_KEY: WriteKey = WriteKey::from_bytes([2; 32]);
@@ -378,7 +380,7 @@ impl CreationCluster {
     /// Commits the deletion of the generation of `node`, if it has one.
     pub fn delete(&mut self, node: usize) {
         if let Some(own) = &self.nodes[node].registration {
-            let deletions = crate::Deletions::NONE.with(own.epoch, own.generation);
+            let deletions = crate::entries::Deletions::NONE.with(own.epoch, own.generation);
             self.group_input(node, GroupInput::Deleted(Box::new(deletions)));
         }
     }

@@ -5,7 +5,7 @@ use smalti_base::{Mutant, MutantTest, assert_noticed};
 
 use super::testing::{CreationCluster, dns_name, list, registration};
 use super::{GroupInput, GroupOutput, Input, Waiting};
-use crate::{Claim, Registration, Unconfirmed};
+use crate::driver::{Claim, Registration, Unconfirmed};
 
 /// Returns a running cluster whose first `peers` nodes are the bootstrap list.
 fn started(count: usize, peers: usize, mutant: Option<Mutant>) -> CreationCluster {
@@ -594,7 +594,7 @@ fn a_tombstone_reaches_absent_members_and_stale_peers() {
     cluster.leave(3);
     cluster.open(4, Claim::Member(registration(1)));
     cluster.run(1.0);
-    let deletions = crate::Deletions::NONE.with(0, registration(1).generation);
+    let deletions = crate::entries::Deletions::NONE.with(0, registration(1).generation);
     let deleted = GroupOutput::Deleted(Box::new(deletions));
     assert!(cluster.nodes[4].outputs.contains(&deleted));
     cluster.leave(4);
@@ -622,7 +622,7 @@ fn a_forced_creation_in_memory_frees_the_name_only_for_that_storage() {
     cluster.make_durable();
     create(&mut cluster, 3);
     cluster.leave(3);
-    cluster.nodes[4].settings.storage = crate::Storage::InMemory;
+    cluster.nodes[4].settings.storage = crate::config::Storage::InMemory;
     assert_waits(&mut cluster, 4, 100.0);
     cluster.group_input(4, GroupInput::Force { is_restore: false });
     cluster.run(1.0);

@@ -9,7 +9,7 @@ use smalti_base::text::DisplayText;
 use smalti_base::wire::bounded_list;
 
 use super::messages::NAMED_MAX;
-use crate::Difference;
+use crate::entries::Difference;
 
 /// The reason why a node can neither join a group nor create it.
 ///

@@ -4,7 +4,7 @@ use smalti_base::mutant;
 
 use super::protocol::{EventReply, FilteredEvents};
 use crate::clients::FollowEnd;
-use crate::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart};
+use crate::event_log::{EventBatch, EventDigest, EventEpoch, EventPosition, EventStart};
 
 /// The progress that a reply has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,9 +172,9 @@ mod tests {
 
     /// Returns one reply for each of `events`, from a member that has emitted them.
     fn replies(events: [u8; 3]) -> [EventReply; 3] {
-        let effects = crate::Effects::default();
+        let effects = crate::application::Effects::default();
         events.map(|event| {
-            let context = effects.context(crate::Index(1), crate::Term(1));
+            let context = effects.context(crate::ids::Index(1), crate::ids::Term(1));
             assert!(context.emit(&event).is_ok());
             EventReply::Events(effects.take_batches().remove(0))
         })

@@ -1,8 +1,9 @@
 //! The events that state machines emit, and the protocol with which other nodes read them.
 //!
 //! Events are not replicated separately. Every member derives the same events from the Raft log,
-//! and stores them outside its snapshots. A snapshot contains only the [`EventLineage`] and
-//! the [`EventDigest`].
+//! and stores them outside its snapshots. A snapshot contains only the
+//! [`EventLineage`](crate::event_log::EventLineage) and the
+//! [`EventDigest`](crate::event_log::EventDigest).
 
 mod follower;
 mod protocol;
@@ -13,8 +14,3 @@ pub use self::follower::{EventFollower, FollowStep};
 pub use self::protocol::{EventReply, FilteredEvents, SelectedEvent};
 pub use self::scan::ScanReports;
 pub(crate) use self::tracker::{EventTracker, SyncPoint};
-pub use crate::common::events::{
-    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage, EventPosition,
-    EventRange, EventStart, EventStatus, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
-    PositionError,
-};

@@ -9,7 +9,7 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::bounded_list;
 
 use crate::clients::GatewayRefusal;
-use crate::{EventBatch, EventDigest, EventPosition};
+use crate::event_log::{EventBatch, EventDigest, EventPosition};
 
 /// The maximum number of selected events in a reply. A reply covers a fragment of 32 KiB and one
 /// further batch of about 64 KiB, in which each event has a prefix of four bytes.
@@ -49,7 +49,7 @@ impl FilteredEvents {
     pub(super) fn is_well_formed(&self) -> bool {
         let scanned = self.first..self.end.next;
         let is_valid = |it: &SelectedEvent| {
-            scanned.contains(&it.offset) && it.message.len() <= crate::COMMAND_LEN_MAX
+            scanned.contains(&it.offset) && it.message.len() <= crate::entries::COMMAND_LEN_MAX
         };
         !scanned.is_empty()
             && self.selected.iter().all(is_valid)

@@ -4,10 +4,11 @@
 //! After a restart, the member emits the events after that snapshot again. The stored events may
 //! have been delivered, so they take precedence, and the new ones are only compared with them.
 
-use crate::{
+use crate::event_log::{
     EventBatch, EventHistory, EventPosition, EventRange, EventSet, EventStatus, EventWrite,
-    EventsWritten, ExcessEvents, ForeignEvents, Generation, Index, Position, Term,
+    EventsWritten, ExcessEvents, ForeignEvents,
 };
+use crate::ids::{Generation, Index, Position, Term};
 
 /// The size in bytes of the queued events above which no further entry is applied and no further
 /// event is fetched. This is the backpressure that bounds the memory if the disk is slow.

@@ -6,9 +6,11 @@
 
 use smalti_base::mutant;
 
+use crate::config::Config;
+use crate::driver::Unconfirmed;
+use crate::entries::Payload;
 use crate::raft::Log;
 use crate::replica::AppliedLog;
-use crate::{Config, Payload, Unconfirmed};
 
 /// The verdict of the bootstrap quorum on this member's generation. Most members receive
 /// none, and find [`Payload::Confirmed`] in the log instead.

@@ -17,13 +17,14 @@ use smalti_base::time::{Duration, Instant};
 use super::GenerationScope;
 use super::seals::seal_to_leave_by;
 use super::switching::{SwitchReason, SwitchTarget};
+use crate::config::Config;
 use crate::context::Context;
+use crate::entries::{Conflict, Payload, Summary, Winner};
+use crate::ids::{Generation, Index, Member, Position};
+use crate::messages::{Merge, Message};
 use crate::node::LocalNode;
 use crate::raft::InputKind;
 use crate::raft::Raft;
-use crate::{
-    Config, Conflict, Generation, Index, Member, Merge, Message, Payload, Position, Summary, Winner,
-};
 
 /// A seal is lifted after this many election timeouts without data from another generation.
 const REOPEN_TIMEOUTS: u32 = 4;

@@ -32,7 +32,7 @@ pub(crate) use self::recovery::{EmptyLog, RecoveryDecision, RecoveryState};
 pub(crate) use self::seals::on_seal_reported;
 pub(crate) use self::successors::voter_names;
 pub(crate) use self::switching::{DownloadedSwitch, GenerationSwitch, SwitchReason};
-use crate::Generation;
+use crate::ids::Generation;
 use crate::node::LocalNode;
 use crate::raft::Raft;
 use crate::replica::AppliedLog;

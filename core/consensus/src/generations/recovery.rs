@@ -17,13 +17,16 @@ use super::recovery_probe::{ProbeAnswer, ProbeOutcome, RecoveryProbe, Survivors}
 use super::seals::on_seal_reported;
 use super::successors::{known_successors, successors};
 use super::switching::{SwitchReason, SwitchTarget};
+use crate::config::{Config, Storage};
 use crate::context::{Context, RaftPeer};
+use crate::driver::Event;
+use crate::ids::{Generation, Index, Member, Position};
+use crate::messages::{
+    ForceReason, Message, NAMED_MAX, ProbeMessage, QuorumLoss, RecoveryPromise, SurvivingLog,
+    SurvivingState,
+};
 use crate::node::LocalNode;
 use crate::raft::Raft;
-use crate::{
-    Config, Event, ForceReason, Generation, Index, Member, Message, NAMED_MAX, Position,
-    ProbeMessage, QuorumLoss, RecoveryPromise, Storage, SurvivingLog, SurvivingState,
-};
 
 /// A member starts probing after this many maximum election timeouts without a leader.
 const PROBE_AFTER_TIMEOUTS: u32 = 3;

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
-use crate::{Config, Generation, Member, Position, SurvivingLog, SurvivingState};
+use crate::config::Config;
+use crate::ids::{Generation, Member, Position};
+use crate::messages::{SurvivingLog, SurvivingState};
 
 /// A peer's answer to a probe.
 #[derive(Clone, Debug)]
@@ -284,7 +286,8 @@ mod tests {
     use smalti_base::id::{Digest, Incarnation};
 
     use super::*;
-    use crate::{Index, Term, VoterChange};
+    use crate::entries::VoterChange;
+    use crate::ids::{Index, Term};
 
     const OF: u8 = 7;
 

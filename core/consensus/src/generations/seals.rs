@@ -4,7 +4,8 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
 use super::GenerationScope;
-use crate::{Index, Member, Payload, Seal};
+use crate::entries::{Payload, Seal};
+use crate::ids::{Index, Member};
 
 /// Records that `peer` has left this member's generation under the committed `seal`.
 pub(crate) fn on_seal_reported(scope: &mut GenerationScope<'_>, peer: PeerId, seal: Seal) {

@@ -9,8 +9,9 @@ use smalti_base::time::Instant;
 use super::GenerationScope;
 use super::recovery_probe::ProbeAnswer;
 use crate::context::Context;
+use crate::entries::Payload;
+use crate::ids::{Member, NamedVoter};
 use crate::raft::Raft;
-use crate::{Member, NamedVoter, Payload};
 
 /// Returns the names of the other voters, for a hello to `addressee`.
 ///

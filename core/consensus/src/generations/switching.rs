@@ -12,12 +12,14 @@ use super::GenerationScope;
 use super::merging::MergeState;
 use super::recovery::RecoveryState;
 use super::seals::seal_to_leave_by;
+use crate::config::Config;
 use crate::context::Context;
+use crate::driver::StopReason;
+use crate::entries::{Ancestor, ConflictDecision, Seal};
+use crate::ids::{Generation, Index, Member};
+use crate::messages::Message;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, download_buffer_len};
-use crate::{
-    Ancestor, Config, ConflictDecision, Generation, Index, Member, Message, Seal, StopReason,
-};
 
 /// The generation to which this member switches, and the member that provides its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,13 +16,13 @@ use smalti_base::id::Incarnation;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 
+use crate::config::{LeadershipPreference, Storage};
+use crate::entries::{Deletions, SharedOptions};
+use crate::ids::{Generation, Index, Run, Runs};
 use crate::member::GroupMember;
+use crate::messages::{Envelope, Hello, Intent, Message, ProbeMessage, SurvivingState};
 use crate::node::LocalNode;
 use crate::raft::Raft;
-use crate::{
-    Deletions, Envelope, Generation, Hello, Index, Intent, LeadershipPreference, Message,
-    ProbeMessage, Run, Runs, SharedOptions, Storage, SurvivingState,
-};
 
 /// A node that has left its group and stores none of the group's state.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl DepartedMember {
     /// Returns the members that this node lists in its answers.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn members(&self) -> &[crate::Member] {
+    pub fn members(&self) -> &[crate::ids::Member] {
         &self.surviving_state.bonded
     }
 
@@ -139,7 +139,7 @@ impl DepartedMember {
             // The leader must not promote this node to a voter.
             preference: LeadershipPreference::Observer,
             intent: Intent::Leaving,
-            disk: crate::DiskLevel::Normal,
+            disk: crate::limits::DiskLevel::Normal,
             ping: 1,
             pong: received.ping,
             awaits_ack: false,

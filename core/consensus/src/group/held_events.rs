@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use smalti_base::mutant;
 
 use crate::context::Context;
-use crate::{Event, Output, WriteId};
+use crate::driver::{Event, Output, WriteId};
 
 /// The held events in order, each with the write that it waits for.
 ///
@@ -79,7 +79,7 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::*;
-    use crate::{Generation, Index};
+    use crate::ids::{Generation, Index};
 
     const JOINED: Event = Event::Joined(Generation(Digest::from_bytes([1; 32])));
 

@@ -8,17 +8,21 @@ use super::lifecycle::Lifecycle;
 use super::machine::GroupMachine;
 use super::stage::Stage;
 use super::transfer::TransferRequest;
+use crate::config::LeadershipPreference;
 use crate::context::{JobPurpose, Liveness, RaftPeer};
+use crate::driver::{
+    CallId, Input, JobId, JobResult, Outcome, Output, ReadError, ReadId, Rejection, StopReason,
+};
+use crate::entries::Commands;
+use crate::ids::{Member, TERM_MAX, Term};
+use crate::limits::{DiskLevel, NodeLimits};
 use crate::member::{Exit, GroupMember};
+use crate::messages::{Envelope, Hello, Message, ProbeMessage};
 use crate::node::{
     BULK_BYTES, HelloOutcome, LocalNode, ReadOrigin, exchange_deletions, record_deletions,
 };
 use crate::raft::InputKind;
-use crate::{
-    CallId, Commands, Damage, DiskLevel, Envelope, Hello, Input, JobId, JobResult,
-    LeadershipPreference, Member, Message, NodeLimits, Outcome, Output, ProbeMessage, ReadError,
-    ReadId, Rejection, StopReason, StorageError, TERM_MAX, Term,
-};
+use crate::storage::{Damage, StorageError};
 
 /// Returns whether `input` requires work from a quiescent leader.
 const fn wakes_leader(input: &Input) -> bool {

@@ -8,10 +8,13 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::stage::{Ending, Stage};
+use crate::config::LeadershipPreference;
 use crate::context::{Context, Liveness, RaftPeer};
+use crate::driver::{Event, LeaveRefusal};
+use crate::ids::{Generation, Index, Member};
 use crate::member::GroupMember;
+use crate::messages::Intent;
 use crate::node::LocalNode;
-use crate::{Event, Generation, Index, Intent, LeadershipPreference, LeaveRefusal, Member};
 
 /// Whether a member waits for the leader to decide about its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,17 +12,19 @@ use super::lifecycle::Lifecycle;
 use super::stage::{Ending, Stage};
 use super::transfer::TransferRequest;
 use super::transitions::AbandonedGenerations;
+use crate::application::ReplicatedState;
+use crate::config::Config;
 use crate::context::Context;
+use crate::driver::{Event, Identity, Input, MemberOptions, Output, ReadError};
+use crate::entries::{Capabilities, SessionOwner};
+use crate::ids::Term;
 use crate::member::{Exit, GroupMember, Replacement};
 use crate::node::{LocalNode, SEARCH_TIMEOUT, report_deletions};
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
 use crate::snapshots::EventFetch;
-use crate::{
-    Capabilities, Config, Event, Identity, Input, InstallError, MemberOptions, Output, ReadError,
-    Recovered, ReplicatedState, RestoreError, SessionOwner, StorageError, Term,
-};
+use crate::storage::{InstallError, Recovered, RestoreError, StorageError};
 
 /// The number of invariant checks between two full scans of the log.
 const FULL_CHECK_EVERY: u32 = 1_024;

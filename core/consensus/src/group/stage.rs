@@ -2,11 +2,12 @@
 
 use smalti_base::time::Instant;
 
+use crate::driver::Claim;
+use crate::entries::Configuration;
 use crate::member::{GroupMember, Replacement};
 use crate::node::{LeafConditions, LocalNode};
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
-use crate::{Claim, Configuration};
 
 /// The stage of a node in its group.
 pub(super) enum Stage {

@@ -11,11 +11,14 @@ use smalti_base::time::{Instant, WallTime};
 use super::departed::DepartedMember;
 use super::machine::GroupMachine;
 use super::stage::Ending;
+use crate::application::{EffectsState, ReplicatedState, VersionLimit};
 use crate::clients::{ClientId, ClientMessage, GatewayMessage};
-use crate::{
-    Config, Difference, DiskLevel, EffectsState, Entry, Event, EventLineage, Index, MemberFlags,
-    Redundancy, ReplicatedState, Role, Status, Storage, Term, Version, VersionLimit, WriteId,
-};
+use crate::config::{Config, Storage};
+use crate::driver::{Event, MemberFlags, Redundancy, Role, Status, WriteId};
+use crate::entries::{Difference, Entry};
+use crate::event_log::EventLineage;
+use crate::ids::{Index, Term, Version};
+use crate::limits::DiskLevel;
 
 static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
 
@@ -164,7 +167,7 @@ impl GroupMachine {
 
     /// Returns the effects that the limits of replication have had since the node started.
     #[must_use]
-    pub const fn reached_limits(&self) -> crate::ReachedLimits {
+    pub const fn reached_limits(&self) -> crate::config::ReachedLimits {
         self.node.ctx.reached_limits
     }
 
@@ -185,7 +188,7 @@ impl GroupMachine {
     /// `None` if it does not count that member.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn counted_progress(&self, member: &crate::Member) -> Option<CountedProgress> {
+    pub fn counted_progress(&self, member: &crate::ids::Member) -> Option<CountedProgress> {
         let progress = self.stage.raft()?.progress_of(member)?;
         (!progress.is_suspect).then_some(CountedProgress {
             matched: progress.matched,
@@ -194,14 +197,14 @@ impl GroupMachine {
     }
 
     /// Returns the application's state at the [applied index](Status::applied), unless a
-    /// [job](crate::Computation::state) holds it.
+    /// [job](crate::driver::Computation::state) holds it.
     #[must_use]
     pub fn state(&self) -> Option<&dyn ReplicatedState> {
         let replica = self.stage.replica();
         (!replica.is_lent()).then(|| replica.state())
     }
 
-    /// Returns the [effects](crate::Replaced::effects) for a backup of the current state.
+    /// Returns the [effects](crate::driver::Replaced::effects) for a backup of the current state.
     #[must_use]
     pub fn encode_effects(&self) -> Bytes {
         self.stage

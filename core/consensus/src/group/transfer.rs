@@ -4,8 +4,9 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
 use crate::context::Context;
+use crate::driver::{Event, TransferError};
+use crate::ids::Term;
 use crate::raft::Raft;
-use crate::{Event, Term, TransferError};
 
 /// The number of election timeouts after which a request fails: one for the target to catch up, and
 /// one for its election.

@@ -6,14 +6,15 @@ use smalti_base::time::Instant;
 
 use super::machine::GroupMachine;
 use super::stage::{Ending, Stage};
+use crate::driver::{Creation, Event, Output, StopReason};
+use crate::entries::Genesis;
 use crate::generations::GenerationConfirmation;
+use crate::ids::{Generation, Index, Member, Term};
 use crate::member::{Exit, Goal, GroupMember, Replacement, ReplacementEnd, first_rules};
+use crate::messages::{Hello, Message};
 use crate::node::{record_deletions, send_deletions};
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
-use crate::{
-    Creation, Event, Generation, Genesis, Hello, Index, Member, Message, Output, StopReason, Term,
-};
 
 /// The number of dead generations that a node remembers. If it remembered only one, members without
 /// a log could alternate between two dead generations forever.

@@ -4,11 +4,14 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::time::TimeEstimate;
+use crate::application::EffectsState;
+use crate::entries::{EventLimits, Payload};
+use crate::ids::{Index, LogTime, Position};
+use crate::messages::ClockReport;
 use crate::node::LocalNode;
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Replica};
-use crate::{ClockReport, EffectsState, EventLimits, Index, LogTime, Payload, Position};
 
 /// The minimum time between two ticks in microseconds, which batches the timers.
 const TICK_INTERVAL_MIN: u64 = 10_000;
@@ -40,7 +43,7 @@ fn event_limits(node: &LocalNode, replica: &Replica) -> (EventLimits, Option<u64
 }
 
 impl LogClock {
-    /// See [`MemberOptions::counts_downtime`](crate::MemberOptions::counts_downtime).
+    /// See [`MemberOptions::counts_downtime`](crate::driver::MemberOptions::counts_downtime).
     pub(super) const fn new(counts_downtime: bool) -> Self {
         Self {
             estimate: TimeEstimate::new(counts_downtime),

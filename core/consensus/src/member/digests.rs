@@ -7,10 +7,13 @@ use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 
 use super::divergence::{DigestTable, Divergence};
+use crate::application::EventCheckpoint;
 use crate::context::Context;
+use crate::driver::{Event, StopReason};
+use crate::ids::Index;
+use crate::messages::{Message, ReplicaDigest};
 use crate::raft::Raft;
 use crate::replica::Replica;
-use crate::{Event, EventCheckpoint, Index, Message, ReplicaDigest, StopReason};
 
 /// The recent digests of the state and of the events.
 #[derive(Debug, Default)]

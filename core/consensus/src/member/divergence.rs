@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::id::PeerId;
 
-use crate::Index;
+use crate::ids::Index;
 
 /// The number of recent digests that are retained for each member.
 const DIGESTS_MAX: usize = 16;

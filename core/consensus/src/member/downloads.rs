@@ -9,13 +9,16 @@
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
+use crate::config::Config;
 use crate::context::Context;
 use crate::events::SyncPoint;
 use crate::generations::DownloadedSwitch;
+use crate::ids::{Index, Member, Position};
+use crate::limits::TurnRequest;
 use crate::raft::Raft;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, can_store};
-use crate::{Config, Index, Member, Position, Snapshot, TurnRequest};
+use crate::storage::Snapshot;
 
 /// The time for which a pending snapshot waits for the space to copy its events.
 const STALL_MAX: Duration = Duration::from_secs(5);

@@ -10,16 +10,18 @@ use super::downloads::LeaderLog;
 use super::proposals::Proposal;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
+use crate::driver::StopReason;
+use crate::entries::{Batch, Payload, SessionOwner};
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
+use crate::ids::{Generation, Index, Member, Position};
+use crate::messages::{
+    Append, ClockReport, Envelope, ForceReason, Hello, Merge, Message, ReplicaDigest,
+};
 use crate::node::{HelloOutcome, LocalNode, ReadOrigin, storable_count};
 use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
-use crate::{
-    Append, Batch, ClockReport, DownloadPart, Envelope, ForceReason, Generation, Hello, Index,
-    Member, Merge, Message, Payload, Position, ReplicaDigest, SessionOwner, StopReason,
-    StorageError,
-};
+use crate::storage::{DownloadPart, StorageError};
 
 impl GroupMember {
     /// Resets the recovery state if this member has had a leader since the last call.

@@ -1,10 +1,12 @@
-//! Holds back commands while the group has fewer than [`min_voters`](crate::Config::min_voters).
+//! Holds back commands while the group has fewer than
+//! [`min_voters`](crate::config::Config::min_voters).
 
 use smalti_base::time::Instant;
 
+use crate::config::Config;
+use crate::entries::Configuration;
 use crate::raft::Raft;
 use crate::replica::SessionClient;
-use crate::{Config, Configuration};
 
 /// The number of election timeouts for which commands wait for the minimum number of voters. The
 /// wait covers the time in which other nodes join a new group.

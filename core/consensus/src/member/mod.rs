@@ -59,17 +59,19 @@ pub(crate) use self::replacement::{Goal, Replacement, ReplacementEnd};
 use self::rules::RulesProposal;
 pub(crate) use self::rules::first_rules;
 use crate::context::Context;
+use crate::driver::{Claim, Redundancy, Registration, Status, StopReason};
+use crate::entries::{Deletions, Entry, Payload};
 use crate::generations::{
     EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, voter_names,
 };
+use crate::ids::{Generation, Index, Member};
+use crate::limits::{DiskLevel, TurnRequest};
+use crate::messages::Hello;
 use crate::node::{Leadership, LeafConditions, LocalNode, RefusedEntry, is_spared};
 use crate::raft::Raft;
 use crate::replica::{AppliedLog, Applier, Replica};
 use crate::snapshots::{CatchUp, SnapshotServer};
-use crate::{
-    Claim, Deletions, DiskLevel, Entry, Generation, Hello, Index, Member, Payload, Redundancy,
-    Registration, Snapshot, Status, StopReason, TurnRequest,
-};
+use crate::storage::Snapshot;
 
 /// The reason why a member does not continue in its generation.
 pub(crate) enum Exit {

@@ -6,7 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::{Batch, Member, SessionOwner, Term};
+use crate::entries::{Batch, SessionOwner};
+use crate::ids::{Member, Term};
 
 /// A request to the leader.
 pub(super) enum Proposal {

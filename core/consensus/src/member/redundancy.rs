@@ -1,8 +1,9 @@
 //! Counts the copies of the log, so that a node can report the loss of one.
 
 use crate::context::{Context, Liveness};
+use crate::driver::Redundancy;
+use crate::ids::{Index, Member};
 use crate::raft::Raft;
-use crate::{Index, Member, Redundancy};
 
 /// Remembers the number of voters while failed ones are being removed. Afterwards, the
 /// configuration no longer shows that the group has lost copies.

@@ -10,9 +10,11 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use crate::context::{Context, JobPurpose};
+use crate::driver::{Job, StopReason, WriteId};
+use crate::ids::Member;
+use crate::messages::Append;
 use crate::raft::{Log, Raft};
 use crate::replica::Replica;
-use crate::{Append, Job, Member, StopReason, WriteId};
 
 /// The repair of the log and the verification that are in progress.
 #[derive(Default)]

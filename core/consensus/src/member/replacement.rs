@@ -23,18 +23,19 @@ use smalti_base::time::Instant;
 
 use super::GroupMember;
 use crate::context::{Context, JobPurpose};
+use crate::driver::{Discarded, Event, ReadError, Recovery, Status, StopReason};
+use crate::entries::{Ancestor, Entry};
 use crate::events::SyncPoint;
 use crate::generations::{DownloadedSwitch, GenerationConfirmation, SwitchReason};
+use crate::ids::{Index, Term, Version};
+use crate::limits::TurnRequest;
 use crate::node::LocalNode;
 use crate::raft::{Log, Raft};
 use crate::replica::{
     Capture, FinishedWork, RESTORE_PAUSE, RecoveryStart, Replica, StateOutcome, StateWork,
 };
 use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
-use crate::{
-    Ancestor, Discarded, Entry, Event, Index, InstallError, ReadError, Recovery, Snapshot, Status,
-    StopReason, StorageError, Term, TurnRequest, Version,
-};
+use crate::storage::{InstallError, Snapshot, StorageError};
 
 /// The state that replaces the member's.
 pub(crate) enum Goal {

@@ -8,13 +8,13 @@ use super::min_voters::lacks_voters;
 use super::proposals::Proposal;
 use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
+use crate::driver::{Output, ReadError, Rejection};
+use crate::entries::{Batch, Conflict, Payload, SessionOwner};
+use crate::ids::{Member, Run, Version};
+use crate::messages::{Merge, Message};
 use crate::node::{BULK_BYTES, LocalNode, ReadOrigin, pending_bytes_max};
 use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
-use crate::{
-    Batch, Conflict, Member, Merge, Message, Output, Payload, ReadError, Rejection, Run,
-    SessionOwner, Version,
-};
 
 /// The maximum number of uncommitted entries and waiting requests on a leader. Further requests are
 /// dropped, and their senders retry them.
@@ -26,7 +26,7 @@ const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 /// the batch while the next one is in transit.
 fn forward(ctx: &mut Context, leader: Member, batches: &[Batch]) {
     let runs = batches.split_inclusive(|batch| batch.commands.len_bytes() >= BULK_BYTES);
-    for batches in runs.flat_map(|run| run.chunks(crate::BATCHES_MAX)) {
+    for batches in runs.flat_map(|run| run.chunks(crate::messages::BATCHES_MAX)) {
         let batches = batches.to_vec();
         ctx.send_to(leader, Message::Forward { batches });
     }

@@ -4,9 +4,10 @@
 //! therefore records the index from which each set of rules applies.
 
 use crate::context::Context;
+use crate::entries::{Payload, Rules};
+use crate::ids::{Index, Member};
 use crate::raft::Raft;
 use crate::replica::AppliedLog;
-use crate::{Index, Member, Payload, Rules};
 
 /// The release to use if it is unknown which releases the voters support.
 const FIRST_RELEASE: u16 = 1;
@@ -33,7 +34,7 @@ pub(super) fn recovery_rules(ctx: &Context, applied: AppliedLog<'_>) -> Rules {
 #[derive(Default)]
 pub(super) struct RulesProposal {
     /// The term and the index of the entry.
-    at: crate::Position,
+    at: crate::ids::Position,
 }
 
 impl RulesProposal {

@@ -10,7 +10,8 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant, WallTime};
 
 use crate::context::Context;
-use crate::{ClockReport, LogTime};
+use crate::ids::LogTime;
+use crate::messages::ClockReport;
 
 /// A value of the group's clock in microseconds, and the local time at which the clock showed it.
 #[derive(Clone, Copy, Debug)]

@@ -9,17 +9,19 @@ use super::downloads::PendingSnapshot;
 use super::requests::UNCOMMITTED_MAX;
 use super::{Exit, Goal, GroupMember, repair, rules, scope};
 use crate::context::{Context, JobPurpose};
+use crate::driver::{Event, Job, StopReason};
+use crate::entries::{Ancestor, Genesis, Payload, Retention};
 use crate::generations::RecoveryDecision;
+use crate::ids::{Index, Member, Position};
+use crate::limits::{DiskLevel, LIMIT_MIN, TurnRequest};
+use crate::messages::Intent;
 use crate::node::{LocalNode, record_deletions, storable_count};
 use crate::replica::{DownloadedSnapshot, FinishedWork, RecoveryStart, StateOutcome};
 use crate::snapshots::{
     CatchUp, CatchUpOutput, DownloadRoom, EventFetch, Gap, SnapshotTurn, can_store,
     download_buffer_len, may_replace_snapshot,
 };
-use crate::{
-    Ancestor, DiskLevel, Event, Genesis, Index, InstallError, Intent, Job, LIMIT_MIN, Manifest,
-    Member, Payload, Position, Retention, Snapshot, StopReason, TurnRequest,
-};
+use crate::storage::{InstallError, Manifest, Snapshot};
 
 impl GroupMember {
     /// Performs the first part of a turn, which changes the log. The node then sends its hellos.

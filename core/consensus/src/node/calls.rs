@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 
 use smalti_base::mutant;
 
+use crate::config::Config;
 use crate::context::Context;
+use crate::driver::{CallId, Outcome, Output, Rejection};
+use crate::entries::{Commands, SessionOwner};
+use crate::ids::{Member, Term};
 use crate::raft::Raft;
 use crate::replica::SessionClient;
-use crate::{CallId, Commands, Config, Member, Outcome, Output, Rejection, SessionOwner, Term};
 
 /// The size of commands, in bytes, that may take a noticeable time to cross a slow link.
 pub(crate) const BULK_BYTES: usize = 32 << 10;

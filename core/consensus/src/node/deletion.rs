@@ -8,8 +8,11 @@
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
 
+use crate::config::Config;
 use crate::context::Context;
-use crate::{Config, Deletions, Envelope, Message, Output};
+use crate::driver::Output;
+use crate::entries::Deletions;
+use crate::messages::{Envelope, Message};
 
 /// This node's pending request to delete the group.
 #[derive(Default)]

@@ -14,15 +14,17 @@ use smalti_base::time::Instant;
 
 use super::handshakes::Handshakes;
 use super::pending_bytes_max;
+use crate::config::Config;
 use crate::context::{Context, JobPurpose};
+use crate::driver::{Job, Output, StopReason};
+use crate::event_log::{EventBatch, EventEpoch, EventHistory, EventRange, EventsWritten};
 use crate::events::EventTracker;
+use crate::ids::{Generation, Member};
+use crate::limits::DiskLevel;
+use crate::messages::{EventsReply, Message};
 use crate::raft::Log;
 use crate::replica::Replica;
 use crate::snapshots::EventFetch;
-use crate::{
-    Config, DiskLevel, EventBatch, EventEpoch, EventHistory, EventRange, EventsReply,
-    EventsWritten, Generation, Job, Member, Message, Output, StopReason,
-};
 
 /// The node's event store, which may hold the events of two generations during a switch.
 pub(crate) struct LocalEvents {
@@ -303,7 +305,7 @@ impl LocalEvents {
         range: EventRange,
         mut batches: Vec<EventBatch>,
     ) {
-        batches.truncate(crate::BATCHES_MAX);
+        batches.truncate(crate::messages::BATCHES_MAX);
         // After a read error, the request times out and the peer tries another source. The error
         // may be transient. If it counted as damage, an operator could declare intact events lost.
         if !batches.is_empty() {

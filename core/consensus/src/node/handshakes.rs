@@ -9,11 +9,12 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
+use crate::config::{Config, TIME_MAX};
 use crate::context::Context;
-use crate::{
-    Config, Difference, Envelope, Event, Generation, Hello, Index, Member, Run, Seal,
-    SharedOptions, TIME_MAX, Winner,
-};
+use crate::driver::Event;
+use crate::entries::{Difference, Seal, SharedOptions, Winner};
+use crate::ids::{Generation, Index, Member, Run};
+use crate::messages::{Envelope, Hello};
 
 /// The handshakes with all bonded peers.
 pub(crate) struct Handshakes {

@@ -10,7 +10,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
-use crate::Config;
+use crate::config::Config;
 use crate::context::Context;
 
 /// The number of maximum election timeouts for which a former leaf waits for its new bonds.

@@ -9,9 +9,10 @@
 //! | The application versions of the other members | `versions` |
 //! | Whether a reader bonds with the other readers | `leaf` |
 //! | Looking for a newer generation after a restart | `search` |
-//! | Rejecting data for lack of disk space | `quota` |
+//! | Rejecting data for lack of disk space | `quota`, `admission` |
 //! | Requesting and recording a deletion | `deletion` |
 
+mod admission;
 mod calls;
 mod deletion;
 mod events;
@@ -47,11 +48,11 @@ pub(crate) use self::search::SEARCH_TIMEOUT;
 use self::versions::Versions;
 use crate::clients::GatewayMachine;
 use crate::context::Context;
+use crate::driver::{Claim, Event, Identity, MemberOptions, Output};
+use crate::entries::{Rules, SessionOwner, SharedOptions};
+use crate::ids::{Generation, Index, Member};
+use crate::messages::{Hello, Message, ProbeMessage, SurvivingState};
 use crate::replica::Replica;
-use crate::{
-    Claim, Event, Generation, Hello, Identity, Index, Member, MemberOptions, Message, Output,
-    ProbeMessage, Rules, SessionOwner, SharedOptions, SurvivingState,
-};
 
 /// The components of a node that outlive a generation. Each one has private fields.
 pub(crate) struct LocalNode {

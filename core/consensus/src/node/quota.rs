@@ -5,15 +5,17 @@
 //! they enter the log, because a committed entry must be stored.
 
 use crate::context::Context;
+use crate::entries::{Commands, Entry, Payload};
+use crate::ids::Index;
+use crate::limits::DiskLevel;
 use crate::raft::Raft;
-use crate::{Commands, DiskLevel, Entry, Index, Payload};
 
 /// The number of times that a command may be stored: as an entry, and as an event.
 const COPIES: u64 = 2;
 
 /// Decides which commands and entries fit on the disks.
 pub(crate) struct DiskQuota {
-    /// See [`ReplicatedState::adds_data`](crate::ReplicatedState::adds_data).
+    /// See [`ReplicatedState::adds_data`](crate::application::ReplicatedState::adds_data).
     adds_data: fn(&[u8]) -> bool,
 }
 

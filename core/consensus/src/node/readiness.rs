@@ -11,7 +11,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::reads::{PendingReads, ReadOrigin};
-use crate::{Generation, Term};
+use crate::ids::{Generation, Term};
 
 /// Identifies one term of one leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::*;
-    use crate::Index;
+    use crate::ids::Index;
 
     const NOW: Instant = Instant::ZERO;
     const TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use crate::{Index, Member, Output, ReadError, ReadId, Term};
+use crate::driver::{Output, ReadError, ReadId};
+use crate::ids::{Index, Member, Term};
 
 /// The maximum number of pending reads.
 const PENDING_MAX: usize = 65_536;

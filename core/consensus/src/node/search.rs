@@ -8,8 +8,8 @@
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use crate::Member;
 use crate::context::{Context, RaftPeer};
+use crate::ids::Member;
 use crate::raft::Raft;
 use crate::replica::ConflictState;
 

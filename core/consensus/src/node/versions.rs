@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
+use crate::application::{MemberVersion, VersionLimit};
 use crate::context::Context;
+use crate::messages::{Message, VersionAnnouncement};
 use crate::raft::Raft;
 use crate::replica::Replica;
-use crate::{MemberVersion, Message, VersionAnnouncement, VersionLimit};
 
 /// The number of announcements of former members above which all of them are discarded. A recent
 /// one is still useful, because a disconnected learner may turn out to be a voter.
@@ -206,7 +207,7 @@ mod tests {
     use smalti_base::id::Incarnation;
 
     use super::*;
-    use crate::{Member, Run};
+    use crate::ids::{Member, Run};
 
     const ME: PeerId = PeerId::from_bytes([1; 32]);
     const A: PeerId = PeerId::from_bytes([2; 32]);

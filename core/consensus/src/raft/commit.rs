@@ -6,7 +6,8 @@ use smalti_base::time::Instant;
 use super::leader::LeaderState;
 use super::state::{Raft, RoleState};
 use crate::context::Context;
-use crate::{Configuration, Index, Member};
+use crate::entries::Configuration;
+use crate::ids::{Index, Member};
 
 /// The number of election timeouts for which commits skip a learner that has timed out.
 const LEARNER_PAUSE: u32 = 10;

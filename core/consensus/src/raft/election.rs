@@ -10,11 +10,12 @@ use super::leader::LeaderState;
 use super::probation::InheritedProbations;
 use super::progress::Progress;
 use super::state::{Ballot, Raft, RoleState};
+use crate::config::LeadershipPreference;
 use crate::context::Context;
-use crate::{
-    LeadershipPreference, Member, Message, Payload, Position, Probation, Term, Vote, VoteRequest,
-    WriteId,
-};
+use crate::driver::WriteId;
+use crate::entries::Payload;
+use crate::ids::{Member, Position, Term};
+use crate::messages::{Message, Probation, Vote, VoteRequest};
 
 impl Raft {
     /// Notifies the voters that this member no longer leads, so that they need not wait for a

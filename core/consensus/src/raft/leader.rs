@@ -6,7 +6,8 @@ use smalti_base::time::Instant;
 
 use super::probation::InheritedProbations;
 use super::progress::Progress;
-use crate::{Hello, Index, Intent, Member, Run, Term};
+use crate::ids::{Index, Member, Run, Term};
+use crate::messages::{Hello, Intent};
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]

@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, LazyLock};
 
-use crate::{
-    Configuration, Entry, Genesis, Index, Manifest, Member, Payload, Position, Recovered, Term,
-};
+use crate::entries::{Configuration, Entry, Genesis, Payload};
+use crate::ids::{Index, Member, Position, Term};
+use crate::storage::{Manifest, Recovered};
 
 /// A member's contiguous log entries, which follow a position that a snapshot covers.
 ///

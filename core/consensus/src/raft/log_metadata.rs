@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Entry, Index, Manifest, Position, StagedChunk, StorageError, Write};
+use crate::entries::Entry;
+use crate::ids::{Index, Position};
+use crate::storage::{Manifest, StagedChunk, StorageError, Write};
 
 /// The bounds of a group's log and snapshots.
 ///
@@ -181,8 +183,9 @@ fn contradiction<T>(how: impl Into<String>) -> Result<T, StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::entries::Payload;
     use crate::raft::test_samples as samples;
-    use crate::{HardState, Payload};
+    use crate::storage::HardState;
 
     /// Returns the initial state of the table-driven tests.
     fn initial_metadata() -> LogMetadata {

@@ -15,9 +15,11 @@ use super::leader::LeaderState;
 use super::progress::{Progress, ProgressState};
 use super::state::{Raft, RoleState};
 use super::target::{Contender, Rank, target};
-use crate::common::is_majority;
+use crate::config::LeadershipPreference;
 use crate::context::{Context, Liveness};
-use crate::{Intent, LeadershipPreference, Member, Message, Payload};
+use crate::entries::{Payload, is_majority};
+use crate::ids::Member;
+use crate::messages::{Intent, Message};
 
 /// The time for which a verification lets a member leave. A verification can take longer than a
 /// request to leave waits, in which case the next request succeeds.

@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 use smalti_base::time::Instant;
 
 use super::state::Raft;
+use crate::config::TIME_MAX;
 use crate::context::Context;
-use crate::{Member, Probation, TIME_MAX};
+use crate::ids::Member;
+use crate::messages::Probation;
 
 /// The number of election timeouts for which a member that was demoted must stay caught up before
 /// the voter set grows to include it.

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use smalti_base::time::Instant;
 
-use crate::{Index, ReplicationLimits, Run};
+use crate::config::ReplicationLimits;
+use crate::ids::{Index, Run};
 
 /// The mode in which entries are sent to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +59,7 @@ pub(crate) struct Progress {
     pub(crate) is_suspect: bool,
     /// Whether the member has lacked retained events at its last reply, or has not replied yet.
     pub(crate) lacks_events: bool,
-    /// See [`AppendReply::is_fast`](crate::AppendReply::is_fast).
+    /// See [`AppendReply::is_fast`](crate::messages::AppendReply::is_fast).
     pub(crate) is_fast: bool,
 }
 

@@ -2,10 +2,10 @@
 //! out.
 //!
 //! Each node runs a failure detector that monitors all nodes with which it shares a group. A group
-//! [is notified](crate::Input::Unreachable) when one of them becomes unreachable. One heartbeat per
-//! pair of nodes therefore serves all their groups. A follower learns of its leader's failure from
-//! this detector long before the group's own timeout expires, whether or not the group is
-//! quiescent.
+//! [is notified](crate::driver::Input::Unreachable) when one of them becomes unreachable. One
+//! heartbeat per pair of nodes therefore serves all their groups. A follower learns of its leader's
+//! failure from this detector long before the group's own timeout expires, whether or not the group
+//! is quiescent.
 //!
 //! Safety does not depend on quiescence. A quiescent leader relies only on acknowledgements, like
 //! any other leader, and a follower that wrongly suspects its leader starts with a pre-vote.
@@ -16,8 +16,10 @@ use smalti_base::time::{Duration, Instant};
 
 use super::leader::LeaderState;
 use super::state::{Raft, RoleState};
+use crate::config::LeadershipPreference;
 use crate::context::{Context, Liveness};
-use crate::{Intent, LeadershipPreference, Member, Message, Term};
+use crate::ids::{Member, Term};
+use crate::messages::{Intent, Message};
 
 /// The number of idle heartbeat intervals after which a leader quiesces.
 const IDLE_INTERVALS: u32 = 4;

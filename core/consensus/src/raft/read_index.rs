@@ -5,7 +5,8 @@ use smalti_base::mutant;
 use super::leader::ReadIndexOrigin;
 use super::state::{Raft, RoleState};
 use crate::context::Context;
-use crate::{Index, Message};
+use crate::ids::Index;
+use crate::messages::Message;
 
 /// The maximum number of pending reads at a leader. Further reads are dropped, and their senders
 /// retry them.

@@ -7,11 +7,12 @@ use smalti_base::time::Instant;
 use super::log::Log;
 use super::progress::{Progress, ProgressState};
 use super::state::{Raft, RoleState};
+use crate::config::ReplicationLimits;
 use crate::context::Context;
-use crate::{
-    Append, AppendOutcome, AppendReply, Entry, Envelope, Index, Member, Message, Output, Position,
-    ReplicationLimits, Term,
-};
+use crate::driver::Output;
+use crate::entries::Entry;
+use crate::ids::{Index, Member, Position, Term};
+use crate::messages::{Append, AppendOutcome, AppendReply, Envelope, Message};
 
 impl Raft {
     // ---- The leader ----
@@ -593,7 +594,7 @@ fn previous_and_entries(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Payload;
+    use crate::entries::Payload;
     use crate::raft::test_samples as samples;
 
     #[cfg(feature = "testing")]

@@ -8,7 +8,8 @@ use smalti_base::time::Instant;
 
 use super::progress::Progress;
 use super::state::Raft;
-use crate::{Hello, Member, Run};
+use crate::ids::{Member, Run};
+use crate::messages::Hello;
 
 impl Raft {
     /// Stops tracking members that no longer vote, because no quorum depends on them. Returns the

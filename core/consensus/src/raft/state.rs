@@ -12,11 +12,13 @@ use super::leader::LeaderState;
 use super::log::Log;
 use super::probation::InheritedProbations;
 use super::progress::Progress;
+use crate::config::{Config, LeadershipPreference};
 use crate::context::Context;
-use crate::{
-    Config, Configuration, Entry, Event, Genesis, Index, Intent, LeadershipPreference, Manifest,
-    Member, Payload, Position, Role, Term, WriteId,
-};
+use crate::driver::{Event, Role, WriteId};
+use crate::entries::{Configuration, Entry, Genesis, Payload};
+use crate::ids::{Index, Member, Position, Term};
+use crate::messages::Intent;
+use crate::storage::Manifest;
 
 /// The election timeout multiplier of a voter that has become an observer. Such a voter only
 /// campaigns if no other voter wins.

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti_base::mutant;
 
-use crate::common::is_majority;
-use crate::{Config, Member, Storage, Zone};
+use crate::config::{Config, Storage};
+use crate::entries::is_majority;
+use crate::ids::{Member, Zone};
 
 /// A member's priority for a *seat*, which is a position in the voter set. Lower ranks get the
 /// seats first.

@@ -10,12 +10,12 @@ use smalti_base::time::Instant;
 
 use super::log::Log;
 use super::state::Raft;
+use crate::config::{Config, LeadershipPreference};
 use crate::context::Context;
-use crate::{
-    Capabilities, Config, Configuration, Entry, Generation, Genesis, HardState, Identity, Index,
-    LeadershipPreference, Manifest, MemberOptions, Payload, Position, Rules, Runs, SEALS,
-    StagedChunk, Term,
-};
+use crate::driver::{Identity, MemberOptions};
+use crate::entries::{Capabilities, Configuration, Entry, Genesis, Payload, Rules, SEALS};
+use crate::ids::{Generation, Index, Position, Runs, Term};
+use crate::storage::{HardState, Manifest, StagedChunk};
 
 pub(crate) fn hard_state(boot: u64) -> HardState {
     HardState {
@@ -27,7 +27,7 @@ pub(crate) fn hard_state(boot: u64) -> HardState {
         term: Term(boot),
         vote: None,
         seals: [None; SEALS],
-        deletions: crate::Deletions::NONE,
+        deletions: crate::entries::Deletions::NONE,
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
         rng,
     );
     let genesis = Genesis {
-        retention: crate::Retention::default(),
+        retention: crate::entries::Retention::default(),
         rules: Rules::default(),
         group: identity.group,
         nonce: [0; 32],

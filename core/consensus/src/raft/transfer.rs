@@ -8,8 +8,12 @@ use smalti_base::time::Instant;
 
 use super::leader::LeadershipTransfer;
 use super::state::{Raft, RoleState};
+use crate::config::LeadershipPreference;
 use crate::context::Context;
-use crate::{DiskLevel, Intent, LeadershipPreference, Member, Message, TransferError};
+use crate::driver::TransferError;
+use crate::ids::Member;
+use crate::limits::DiskLevel;
+use crate::messages::{Intent, Message};
 
 /// The number of election timeouts between a failed transfer and the next one.
 const TRANSFER_PAUSE: u32 = 2;

@@ -11,12 +11,14 @@ use super::apply::{Applied, Replica};
 use super::conflict_state::ConflictState;
 use super::jobs::StateWork;
 use super::snapshot::DownloadedSnapshot;
+use crate::backup::RestoreStep;
+use crate::config::Config;
 use crate::context::{Context, JobPurpose};
+use crate::driver::Event;
+use crate::entries::{Difference, Entry, Payload, Rules};
+use crate::ids::{Index, LogTime};
 use crate::raft::{Log, Raft};
-use crate::{
-    Config, Difference, Entry, Event, Index, LogTime, Payload, RestoreStep, Rules, Snapshot,
-    StorageError,
-};
+use crate::storage::{Snapshot, StorageError};
 
 /// If the unapplied entries exceed this multiple of [`Config::inline_bytes_max`], they are applied
 /// by a job even without [`Config::blocking_apply`]. Such a backlog occurs after a restart or a

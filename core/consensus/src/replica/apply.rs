@@ -14,14 +14,19 @@ use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::{Session, Sessions};
 use super::snapshot::{Frozen, ParsedSnapshot, parse};
-use crate::{
-    Ancestor, ApplyContext, Batch, CHUNK_LEN, ChunkReader, CommandsIter, Config, Configuration,
-    ConflictDecision, Effects, EffectsState, Entry, Generation, Index, InstallError, LogTime,
-    Manifest, Member, Outputs, OutputsBuilder, Payload, Position, RULES_RELEASE, Replaced,
-    ReplicatedState, RestoreError, RestoreStep, Rules, Sequence, SessionId, SessionOwner, Snapshot,
-    Storage, Summary, Version,
+use crate::application::{
+    ApplyContext, Effects, EffectsState, Outputs, OutputsBuilder, ReplicatedState,
 };
-use crate::{EventDigest, EventEpoch};
+use crate::backup::RestoreStep;
+use crate::config::{Config, Storage};
+use crate::driver::Replaced;
+use crate::entries::{
+    Ancestor, Batch, CommandsIter, Configuration, ConflictDecision, Entry, Payload, RULES_RELEASE,
+    Rules, SessionId, SessionOwner, Summary,
+};
+use crate::event_log::{EventDigest, EventEpoch};
+use crate::ids::{Generation, Index, LogTime, Member, Position, Sequence, Version};
+use crate::storage::{CHUNK_LEN, ChunkReader, InstallError, Manifest, RestoreError, Snapshot};
 
 /// The total output size at which one call of `run` stops applying commands. The session can then
 /// evict outputs that exceed its own limit before more are produced.
@@ -530,7 +535,7 @@ impl Replica {
         let config = &self.config;
         let state = self.state.as_deref_mut().expect(LENT);
         let id = batch.session;
-        if batch.commands.kind() == crate::CommandKind::Close {
+        if batch.commands.kind() == crate::entries::CommandKind::Close {
             return self.sessions.close(id);
         }
         // Recreating a session that has ended would allow its commands to be applied again.
@@ -610,7 +615,7 @@ impl Replica {
                 let mut outputs = OutputsBuilder::default();
                 commands.by_ref().for_each(|_| outputs.push_cancelled());
                 outputs.finish(context.index)
-            } else if batch.commands.kind() == crate::CommandKind::Retention {
+            } else if batch.commands.kind() == crate::entries::CommandKind::Retention {
                 set_retention(&self.effects, context.index, &mut commands)
             } else {
                 run(state, context, &mut commands)
@@ -741,7 +746,7 @@ impl Replica {
         };
         // Without the timers, this member would not change its state when the others do.
         if mutant!(self.config, TimersLostInSnapshot) {
-            effects.restore(&crate::StoredEffects::default());
+            effects.restore(&crate::application::StoredEffects::default());
         }
         // Without the digest, this member would appear to have other events than the others.
         if mutant!(self.config, EventDigestLostInSnapshot) {
@@ -828,7 +833,9 @@ pub(crate) mod testing {
     use smalti_base::wire;
 
     use super::*;
-    use crate::{CommandsBuilder, FrozenState, Genesis, Run, Term};
+    use crate::application::FrozenState;
+    use crate::entries::{CommandsBuilder, Genesis};
+    use crate::ids::{Run, Term};
 
     /// A state machine that appends each command to a list, and outputs its position in the list.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -863,7 +870,7 @@ pub(crate) mod testing {
     }
 
     impl FrozenState for TestList {
-        fn chunks(&self, len: usize) -> crate::ChunkStream {
+        fn chunks(&self, len: usize) -> crate::application::ChunkStream {
             let items: Vec<_> = self.0.iter().collect();
             let bytes = wire::encode(&items).unwrap();
             let chunks: Vec<_> = bytes.chunks(len).map(Bytes::copy_from_slice).collect();
@@ -909,7 +916,7 @@ pub(crate) mod testing {
     pub(crate) fn genesis_with(config: &Config) -> Entry {
         let machine = Rules::default().machine;
         let genesis = Genesis {
-            retention: crate::Retention::default(),
+            retention: crate::entries::Retention::default(),
             rules: Rules::new(1, machine, config),
             group: GroupId::from("group"),
             nonce: [7; 32],
@@ -946,7 +953,8 @@ mod tests {
 
     use super::testing::{TestList, batch, creation, entry, genesis_with, owner};
     use super::*;
-    use crate::{Run, chunk_digest};
+    use crate::ids::Run;
+    use crate::storage::chunk_digest;
 
     fn replica(me: u8, snapshot_interval: u64) -> Replica {
         let config = Config {

@@ -17,10 +17,12 @@ use smalti_base::time::Instant;
 
 use super::apply::Applied;
 use super::sessions::Sessions;
-use crate::{
-    BATCH_COUNT_MAX, Batch, COMMAND_LEN_MAX, CallId, Commands, CommandsBuilder, Generation, Index,
-    Member, Outcome, Outputs, Rejection, Sequence, SessionId, SessionOwner, Term, Version,
+use crate::application::Outputs;
+use crate::driver::{CallId, Outcome, Rejection};
+use crate::entries::{
+    BATCH_COUNT_MAX, Batch, COMMAND_LEN_MAX, Commands, CommandsBuilder, SessionId, SessionOwner,
 };
+use crate::ids::{Generation, Index, Member, Sequence, Term, Version};
 
 /// The maximum number of pending calls.
 pub(crate) const WAITING_MAX: usize = 65_536;
@@ -493,9 +495,9 @@ impl SessionClient {
         self.end_queued(&Outcome::Rejected(reason));
     }
 
-    /// Withdraws the commands that require [`min_voters`](crate::Config::min_voters). Unsent ones
-    /// are rejected immediately. Sent ones may be in the log already, so they are resent as
-    /// placeholders, and are rejected only if the placeholder is applied.
+    /// Withdraws the commands that require [`min_voters`](crate::config::Config::min_voters).
+    /// Unsent ones are rejected immediately. Sent ones may be in the log already, so they are
+    /// resent as placeholders, and are rejected only if the placeholder is applied.
     pub(crate) fn withdraw(&mut self) {
         for queued in std::mem::take(&mut self.queue) {
             if !queued.commands.need_min_voters() {
@@ -779,7 +781,7 @@ impl SessionClient {
                 session,
                 first,
                 acked_through: self.front.previous(),
-                time: crate::LogTime::default(),
+                time: crate::ids::LogTime::default(),
                 commands: Commands::concat(&mut parts),
             };
             self.flight_bytes += batch.commands.len_bytes();
@@ -888,7 +890,10 @@ mod tests {
     use super::super::Replica;
     use super::super::testing::{TestList, creation, entry, genesis_with, owner};
     use super::*;
-    use crate::{Config, Entry, Output, OutputsBuilder, Payload};
+    use crate::application::OutputsBuilder;
+    use crate::config::Config;
+    use crate::driver::Output;
+    use crate::entries::{Entry, Payload};
 
     const TIMEOUT: Duration = Duration::from_secs(2);
     const SESSION: SessionId = SessionId(Index(2));

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
 
-use crate::{
-    Ancestor, Config, ConflictDecision, Entry, Generation, GenerationPhase, Genesis, LastWrite,
-    Payload, Position, Seal, SharedNames, Storage, Summary, Winner,
+use crate::config::{Config, Storage};
+use crate::entries::{
+    Ancestor, ConflictDecision, Entry, GenerationPhase, Genesis, LastWrite, Payload, Seal, Summary,
+    Winner,
 };
+use crate::ids::{Generation, Position, SharedNames};
 
 /// The maximum number of remembered ancestors. The oldest is forgotten first.
 const ANCESTORS_MAX: usize = 16;
@@ -257,7 +259,7 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::*;
-    use crate::{Index, Term};
+    use crate::ids::{Index, Term};
 
     const OURS: Generation = generation(5);
     const THEIRS: Generation = generation(9);

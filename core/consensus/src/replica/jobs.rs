@@ -7,7 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::apply::{Applied, RecoveryStart, Replica};
-use crate::{ComputeWork, Entry, EventBatch, InstallError, Job, ReplicatedState, Snapshot};
+use crate::application::ReplicatedState;
+use crate::driver::{ComputeWork, Job};
+use crate::entries::Entry;
+use crate::event_log::EventBatch;
+use crate::storage::{InstallError, Snapshot};
 
 /// Work that requires the application's state.
 pub(crate) enum StateWork {

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::{mutant, wire};
 
-use crate::{
-    ApplyContext, CommandsIter, Config, Outputs, OutputsBuilder, ReplicatedState, RestoreOutcome,
-    RestoreStep, SessionId, StoredEffects,
-};
-use crate::{EventBatch, EventEpoch};
+use crate::application::{ApplyContext, Outputs, OutputsBuilder, ReplicatedState, StoredEffects};
+use crate::backup::{RestoreOutcome, RestoreStep};
+use crate::config::Config;
+use crate::entries::{CommandsIter, SessionId};
+use crate::event_log::{EventBatch, EventEpoch};
 
 /// The received parts of a backup. Cloning is cheap regardless of their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -186,12 +186,12 @@ impl PendingRestore {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::application::FrozenState as _;
+    use crate::config::Config;
+    use crate::entries::{Batch, Commands, CommandsBuilder, Entry, Payload, Rules};
+    use crate::ids::{Index, Sequence};
     use crate::replica::Replica;
     use crate::replica::apply::testing::{TestList, entry, genesis_with, owner};
-    use crate::{
-        Batch, Commands, CommandsBuilder, Config, Entry, FrozenState as _, Index, Payload, Rules,
-        Sequence,
-    };
 
     /// A single member with one session.
     struct Member {
@@ -210,7 +210,7 @@ mod tests {
                 next: 1,
                 config,
             };
-            let rules = Rules::new(crate::RULES_RELEASE, machine, &member.config);
+            let rules = Rules::new(crate::entries::RULES_RELEASE, machine, &member.config);
             member.append(genesis_with(&member.config).payload);
             member.append(Payload::Open(owner(1)));
             member.append(Payload::Rules(rules));
@@ -230,7 +230,7 @@ mod tests {
                 session: SessionId(Index(2)),
                 first,
                 acked_through: Sequence::ZERO,
-                time: crate::LogTime::default(),
+                time: crate::ids::LogTime::default(),
                 commands,
             }));
         }
@@ -264,7 +264,7 @@ mod tests {
         member.command(b"kept");
         let state = member.replica.state().downcast::<TestList>().clone();
         let bytes = RestoreStep::encode_state(
-            &crate::EffectsState::default().encode(),
+            &crate::application::EffectsState::default().encode(),
             &state.chunks(4).flatten().collect::<Vec<_>>(),
         );
         let first = bytes.slice(..5);
@@ -315,7 +315,7 @@ mod tests {
         member.command(b"kept");
         let state = member.replica.state().downcast::<TestList>().clone();
         let bytes = RestoreStep::encode_state(
-            &crate::EffectsState::default().encode(),
+            &crate::application::EffectsState::default().encode(),
             &[Bytes::from_static(b"\xff")],
         );
         let put = RestoreStep::Commit {

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::wire;
 
-use crate::{Index, Outputs, SEQUENCE_MAX, Sequence, SessionId, SessionOwner};
+use crate::application::Outputs;
+use crate::entries::{SEQUENCE_MAX, SessionId, SessionOwner};
+use crate::ids::{Index, Sequence};
 
 /// The size that is charged for each output in addition to its bytes. It also limits the number of
 /// empty outputs.
@@ -483,7 +485,7 @@ mod tests {
     use smalti_base::id::{Incarnation, PeerId};
 
     use super::*;
-    use crate::{Member, Run};
+    use crate::ids::{Member, Run};
 
     const ID: SessionId = SessionId(Index(3));
 

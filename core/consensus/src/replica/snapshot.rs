@@ -10,11 +10,12 @@ use smalti_base::wire;
 use super::conflict_state::ConflictState;
 use super::restoring::PendingRestore;
 use super::sessions::Sessions;
-use crate::{
-    CHUNK_LEN, Capabilities, Chunk, ChunkReader, ChunkStream, Configuration, EffectsState,
-    EventDigest, EventHistory, EventLimits, EventLineage, FrozenState, Generation, Index,
-    InstallError, LogTime, Manifest, Position, RestoreError, Rules, Snapshot, Summary,
-    chunk_digest,
+use crate::application::{ChunkStream, EffectsState, FrozenState};
+use crate::entries::{Capabilities, Configuration, EventLimits, Rules, Summary};
+use crate::event_log::{EventDigest, EventHistory, EventLineage};
+use crate::ids::{Generation, Index, LogTime, Position};
+use crate::storage::{
+    CHUNK_LEN, Chunk, ChunkReader, InstallError, Manifest, RestoreError, Snapshot, chunk_digest,
 };
 
 /// The unencoded contents of a snapshot, at a log position at which all members can take one.
@@ -64,7 +65,7 @@ pub(crate) struct SnapshotHeader {
 impl Frozen {
     /// Returns the memory in bytes that the log up to this point would occupy without compaction.
     pub(crate) const fn log_memory(&self) -> u64 {
-        crate::Entry::memory_of(self.position.index.0, self.log_bytes)
+        crate::entries::Entry::memory_of(self.position.index.0, self.log_bytes)
     }
 
     pub(crate) const fn summary(&self) -> Summary {

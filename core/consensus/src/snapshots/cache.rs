@@ -7,7 +7,10 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::download::ranges::RANGES_MAX;
-use crate::{Config, Index, Manifest, Message, Position, Snapshot};
+use crate::config::Config;
+use crate::ids::{Index, Position};
+use crate::messages::Message;
+use crate::storage::{Manifest, Snapshot};
 
 /// The maximum size of the pinned entries. If the snapshot is larger than this, its size is the
 /// limit instead, because more entries are written during a longer transfer.

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 
+use crate::application::{ChunkStream, ReplicatedState};
+use crate::config::Config;
 use crate::context::Context;
+use crate::driver::{ComputeWork, WriteId};
+use crate::entries::{ConflictDecision, Summary};
 use crate::events::SyncPoint;
+use crate::ids::{Index, Position};
 use crate::replica::Frozen;
-use crate::{
-    ChunkStream, ComputeWork, Config, ConflictDecision, Index, Manifest, Position, ReplicatedState,
-    StagedChunk, Summary, WriteId, chunk_digest,
-};
+use crate::storage::{Manifest, StagedChunk, chunk_digest};
 
 /// The assumed speed of saving a snapshot, in bytes per millisecond. It determines the delays with
 /// which the voters take turns to save a snapshot.
@@ -135,7 +137,7 @@ struct SnapshotSize {
     log_memory: u64,
     /// The encoded size in bytes.
     len: u64,
-    /// See [`crate::ReplicatedState::size_hint`].
+    /// See [`crate::application::ReplicatedState::size_hint`].
     size_hint: usize,
 }
 

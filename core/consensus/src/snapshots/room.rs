@@ -6,7 +6,8 @@
 use smalti_base::mutant;
 
 use crate::context::Context;
-use crate::{DiskLimits, Snapshot, TurnRequest};
+use crate::limits::{DiskLimits, TurnRequest};
+use crate::storage::Snapshot;
 
 /// The snapshots that a member may write now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +48,7 @@ impl SnapshotTurn {
 /// Liveness: the store repeats a commit that does not fit, which stalls all groups of the node.
 pub(crate) fn can_store(ctx: &Context, snapshot: &Snapshot) -> bool {
     let stored = snapshot.chunks.iter().filter(|it| it.in_memory().is_none());
-    let stored_len = stored.map(crate::Chunk::len_bytes).sum();
+    let stored_len = stored.map(crate::storage::Chunk::len_bytes).sum();
     // The snapshot is complete, so it may use the reserve like one that frees space.
     let room = DownloadRoom {
         disk: ctx.limits.disk,

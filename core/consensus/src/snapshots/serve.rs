@@ -2,8 +2,11 @@
 
 use smalti_base::mutant;
 
+use crate::config::Config;
+use crate::entries::Entry;
+use crate::ids::Index;
+use crate::messages::Message;
 use crate::raft::Raft;
-use crate::{Config, Entry, Index, Message};
 
 /// The size in bytes at which a response is full.
 pub(super) const REPLY_BYTES: usize = 256 << 10;

@@ -26,13 +26,16 @@ use super::encode::{Destination, EncodedPart, Encoding, SnapshotEncoder};
 use super::room::{DownloadRoom, SnapshotTurn};
 use super::writer::{SnapshotWriter, stage_snapshot};
 use crate::context::{Context, JobPurpose};
+use crate::driver::Job;
+use crate::entries::{Entry, Summary};
 use crate::events::{EventTracker, SyncPoint};
+use crate::ids::{Index, Position};
+use crate::limits::{DiskLevel, LIMIT_MIN, TurnRequest};
+use crate::messages::Message;
 use crate::raft::InputKind;
 use crate::raft::{Log, Raft};
 use crate::replica::{Applier, Frozen, Replica};
-use crate::{
-    DiskLevel, Entry, Index, Job, LIMIT_MIN, Message, Position, Snapshot, Summary, TurnRequest,
-};
+use crate::storage::Snapshot;
 
 /// The maximum number of pending chunk reads for one peer. An honest peer requests fewer.
 const READS_PER_PEER_MAX: usize = 192;
@@ -88,7 +91,7 @@ pub(crate) struct SnapshotServer {
     forced_at: u64,
     /// Whether a peer with a full disk has requested a snapshot since then.
     has_full_peer: bool,
-    /// See [`Status::saving`](crate::Status::saving).
+    /// See [`Status::saving`](crate::driver::Status::saving).
     saving: Option<Index>,
 }
 
@@ -561,7 +564,7 @@ impl SnapshotServer {
         let exceeds_budget = memory >= memory_share(ctx).max(self.encoder.last_len());
         if has_shrunk || exceeds_budget || growth >= self.distance(ctx) {
             raft.record_input(ctx, now, InputKind::Waking);
-            raft.append_own(ctx, crate::Payload::SnapshotPoint);
+            raft.append_own(ctx, crate::entries::Payload::SnapshotPoint);
             self.requested_point = raft.last();
         }
     }

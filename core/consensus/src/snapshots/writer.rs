@@ -2,9 +2,12 @@
 
 use std::collections::VecDeque;
 
+use crate::config::Config;
 use crate::context::{Context, DiskWriter};
+use crate::driver::WriteId;
+use crate::ids::Index;
 use crate::raft::Log;
-use crate::{Config, Index, Manifest, Snapshot, StagedChunk, WriteId};
+use crate::storage::{Manifest, Snapshot, StagedChunk};
 
 /// The maximum number of entries that one write removes from the log. Removing a long log in one
 /// write would delay the writes of all groups.
@@ -166,7 +169,7 @@ impl SnapshotWriter {
         let mut bytes = 0;
         for _ in 0..COMPACTION_ENTRIES_MAX {
             through = through.next();
-            bytes += log.entry(through).map_or(0, crate::Entry::size);
+            bytes += log.entry(through).map_or(0, crate::entries::Entry::size);
             if through.next() == keep {
                 return Some(through);
             }

@@ -7,7 +7,9 @@ use smalti_base::id::PeerId;
 
 use super::merging::SealHistory;
 use super::record::Effect;
-use super::{Configuration, Entry, Generation, Index, Manifest, Member, Payload, Position, Term};
+use crate::entries::{Configuration, Entry, Payload};
+use crate::ids::{Generation, Index, Member, Position, Term};
+use crate::storage::Manifest;
 
 /// An entry that a member has reported as committed.
 #[derive(Clone, Debug)]

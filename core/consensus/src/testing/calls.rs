@@ -8,8 +8,10 @@ use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
 use super::record::Recorded;
 use super::seen::LastStatus;
-use super::{Generation, GenerationPhase, Index, Outcome, Seal, Version};
+use crate::driver::Outcome;
+use crate::entries::{GenerationPhase, Seal};
 use crate::group::GroupMachine;
+use crate::ids::{Generation, Index, Version};
 
 /// The state of each generation at the time of a read request. The read must not return an older
 /// state.

@@ -6,11 +6,11 @@ use smalti_base::id::PeerId;
 use smalti_base::testing::{Adapter, Network};
 use smalti_base::time::{Duration, Instant, WallTime};
 
-use super::{
-    Boot, Creation, DepartedReply, Envelope, GroupMachine, Harness, Input, Ledger, Node, Output,
-    Recorded, RestoreError, StorageError,
-};
-use crate::{Job, JobId};
+use super::{Boot, Harness, Ledger, Node, Recorded};
+use crate::driver::{Creation, Input, Job, JobId, Output};
+use crate::group::{DepartedReply, GroupMachine};
+use crate::messages::Envelope;
+use crate::storage::{RestoreError, StorageError};
 
 /// How long a node is a candidate before the cluster lets it create the group.
 const CREATION_DELAY: Duration = Duration::from_secs(3);

@@ -4,7 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{Image, Input, Position, StorageError, Write, WriteId};
+use super::Image;
+use crate::driver::{Input, WriteId};
+use crate::ids::Position;
+use crate::storage::{StorageError, Write};
 
 /// The disk of one node. The test decides when writes become durable.
 #[derive(Debug, Default)]

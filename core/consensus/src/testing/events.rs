@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::EventSet;
-use crate::JobResult;
-use crate::events::{EventBatch, EventEpoch, EventRange, EventWrite, EventsWritten, ForeignEvents};
+use crate::driver::JobResult;
+use crate::event_log::{
+    EventBatch, EventEpoch, EventRange, EventSet, EventWrite, EventsWritten, ForeignEvents,
+};
 
 /// The maximum number of events that one read returns, so that a copy takes several requests.
 const READ_MAX: usize = 16;

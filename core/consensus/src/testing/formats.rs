@@ -3,13 +3,17 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::application::StoredEffects;
+use crate::backup::{RestoreOutcome, RestoreStep};
 use crate::bonds::{GROUPS_ALPN, ItemHeader, StreamHeader};
 use crate::clients::{CLIENTS_ALPN, ClientMessage, GatewayMessage, KeyFilter};
 use crate::creation::StoredTable;
-use crate::events::{EventBatch, EventReply};
+use crate::entries::Entry;
+use crate::event_log::EventBatch;
+use crate::events::EventReply;
+use crate::messages::Envelope;
 use crate::replica::{EncodedSession, SnapshotHeader};
 use crate::stored::Stored;
-use crate::{Entry, Envelope, RestoreOutcome, RestoreStep, StoredEffects};
 
 /// The version number that governs an encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

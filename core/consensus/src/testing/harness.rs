@@ -8,12 +8,14 @@ use smalti_base::time::Instant;
 
 use super::jobs::EventLedger;
 use super::record::recorded;
-use super::{
-    Boot, CallId, Event, GroupMachine, Image, Input, LastStatus, Ledger, LedgerOptions, Member,
-    Node, Outcome, Output, ReadError, ReadId, Recorded, Rejection, RestoreError, StopReason,
-    Storage, Version, check_index_order,
+use super::{Boot, Image, LastStatus, Ledger, LedgerOptions, Node, Recorded, check_index_order};
+use crate::config::Storage;
+use crate::driver::{
+    CallId, Event, Input, Job, Outcome, Output, ReadError, ReadId, Rejection, StopReason,
 };
-use crate::Job;
+use crate::group::GroupMachine;
+use crate::ids::{Member, Version};
+use crate::storage::RestoreError;
 
 /// The behaviour that a test expects of its members. It determines which checks apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

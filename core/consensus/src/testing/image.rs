@@ -1,9 +1,10 @@
 //! The durable contents of a disk.
 
-use super::{
-    Configuration, Entry, GroupMachine, HardState, Index, Payload, Position, Recovered, StoreImage,
-    Write,
-};
+use super::StoreImage;
+use crate::entries::{Configuration, Entry, Payload};
+use crate::group::GroupMachine;
+use crate::ids::{Index, Position};
+use crate::storage::{HardState, Recovered, Write};
 
 /// The durable contents of a disk for one group.
 #[derive(Clone, Debug, Default)]

@@ -8,10 +8,11 @@ use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 
 use super::events::each_event;
-use super::{Harness, Input, Node, StorageError, Write};
-use crate::events::{EventEpoch, EventWrite};
+use super::{Harness, Node};
+use crate::driver::{Input, Job, JobId, JobResult};
+use crate::event_log::{EventEpoch, EventWrite};
 use crate::replica::SnapshotHeader;
-use crate::{Chunk, ChunkHandle, Damage, Job, JobId, JobResult};
+use crate::storage::{Chunk, ChunkHandle, Damage, StorageError, Write};
 
 /// The events of all nodes.
 #[derive(Debug, Default)]

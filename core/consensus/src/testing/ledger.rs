@@ -6,14 +6,15 @@ use bytes::Bytes;
 use smalti_base::Machine as _;
 use smalti_base::id::PeerId;
 
+use super::Majorities;
 use super::agreed::{Departures, GenerationHistory, RecoveryOrigin};
 use super::image::Image;
 use super::record::Recorded;
 use super::seen::{LastStatus, check_index_order};
-use super::{
-    Configuration, Generation, GenerationPhase, GroupMachine, Index, Majorities, Member, Payload,
-    Position, Recovery, Role, Status,
-};
+use crate::driver::{Recovery, Role, Status};
+use crate::entries::{Configuration, GenerationPhase, Payload};
+use crate::group::GroupMachine;
+use crate::ids::{Generation, Index, Member, Position};
 
 /// Optional properties that the ledger checks in addition to the safety rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

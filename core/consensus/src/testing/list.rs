@@ -5,8 +5,8 @@ use smalti_base::id::UniqueId;
 use smalti_base::time::Duration;
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
-use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
-use crate::{ChunkReader, ChunkStream, OutputsBuilder};
+use crate::application::{ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState};
+use crate::storage::{ChunkReader, RestoreError};
 
 /// A state machine that stores all commands in order.
 ///

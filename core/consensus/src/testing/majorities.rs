@@ -1,6 +1,7 @@
 //! Counts quorums for the checks.
 
-use super::{Configuration, Member};
+use crate::entries::Configuration;
+use crate::ids::Member;
 
 /// Whether a set of members is a majority of the old voters and of the new voters. Both are the
 /// same unless the configuration is joint.

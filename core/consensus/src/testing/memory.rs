@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use smalti_base::id::GroupId;
 
+use crate::entries::Entry;
+use crate::ids::{Index, Position};
 use crate::raft::LogMetadata;
-use crate::{
-    Entry, HardState, Index, Position, Recovered, Snapshot, StorageEngine, StorageError, Write,
-};
+use crate::storage::{HardState, Recovered, Snapshot, StorageEngine, StorageError, Write};
 
 /// The stored state of one group.
 ///

@@ -6,12 +6,11 @@ use super::agreed::GenerationHistory;
 use super::ledger::Ledger;
 use super::record::Recorded;
 use super::seen::LastStatus;
-use super::{
-    Config, Discarded, Entry, Generation, GenerationPhase, Index, Payload, Position, Recovery,
-    Seal, Summary,
-};
-use crate::ConflictDecision;
+use crate::config::Config;
+use crate::driver::{Discarded, Recovery};
+use crate::entries::{ConflictDecision, Entry, GenerationPhase, Payload, Seal, Summary};
 use crate::group::GroupMachine;
+use crate::ids::{Generation, Index, Position};
 
 /// The observed seals and reopenings of one generation.
 #[derive(Debug, Default)]

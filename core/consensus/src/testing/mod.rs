@@ -73,12 +73,3 @@ pub use record::{Effect, Recorded};
 pub use registers::{Command, CommandId, Operation, RegisterOptions, Registers, value_of};
 pub use seen::LastStatus;
 use seen::check_index_order;
-
-use crate::group::{DepartedMember, DepartedReply, GroupMachine};
-use crate::{
-    AppendOutcome, ApplyContext, CallId, Claim, Config, Configuration, Creation, Discarded, Entry,
-    Envelope, Event, FrozenState, Generation, GenerationPhase, HardState, Identity, Index, Input,
-    LeadershipPreference, Manifest, Member, Message, Outcome, Output, Payload, Position, ReadError,
-    ReadId, Recovered, Recovery, Rejection, ReplicatedState, RestoreError, Role, Seal, Status,
-    StopReason, Storage, StorageError, Summary, Term, Version, Vote, Write, WriteId,
-};

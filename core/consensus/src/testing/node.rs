@@ -7,14 +7,16 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
 
-use super::EventDisk;
-use super::{
-    CallId, Claim, Config, DepartedMember, Disk, Generation, GroupMachine, Identity, Image,
-    LastStatus, LeadershipPreference, Outcome, ReadFloor, ReadId, Recovered, ReplicatedState,
-    RestoreError, StopReason, Version,
+use super::{Disk, EventDisk, Image, LastStatus, ReadFloor};
+use crate::application::ReplicatedState;
+use crate::config::{Config, LeadershipPreference};
+use crate::driver::{
+    CallId, Claim, Identity, Job, JobId, MemberOptions, Outcome, ReadId, StopReason,
 };
+use crate::group::{DepartedMember, GroupMachine};
+use crate::ids::{Generation, Version};
 use crate::replica::SnapshotHeader;
-use crate::{Job, JobId, MemberOptions};
+use crate::storage::{Recovered, RestoreError};
 
 /// The parameters for one start of a node.
 pub struct Boot<S> {

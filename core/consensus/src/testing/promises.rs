@@ -4,7 +4,9 @@ use smalti_base::id::PeerId;
 
 use super::image::Image;
 use super::ledger::Ledger;
-use super::{AppendOutcome, Envelope, Manifest, Member, Message, Term, Vote};
+use crate::ids::{Member, Term};
+use crate::messages::{AppendOutcome, Envelope, Message, Vote};
+use crate::storage::Manifest;
 
 impl Ledger {
     /// Checks a message that a member sends in the given run of its node. `disk` is the node's

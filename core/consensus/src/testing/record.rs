@@ -5,7 +5,9 @@ use std::any::Any;
 use bytes::Bytes;
 use smalti_base::id::Digest;
 
-use super::{Index, List, Registers, ReplicatedState};
+use super::{List, Registers};
+use crate::application::ReplicatedState;
+use crate::ids::Index;
 
 /// An applied command and its output.
 #[derive(Clone, Debug, PartialEq, Eq)]

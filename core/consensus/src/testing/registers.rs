@@ -9,8 +9,8 @@ use smalti_base::time::Duration;
 use smalti_base::wire::{decode, encode};
 
 use super::record::{Effect, EffectLog, Recorded, digest_with};
-use super::{ApplyContext, FrozenState, ReplicatedState, RestoreError};
-use crate::{ChunkReader, ChunkStream, OutputsBuilder};
+use crate::application::{ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState};
+use crate::storage::{ChunkReader, RestoreError};
 
 /// A command id that is unique across all runs of all nodes. The numbers of a client increase
 /// monotonically.
@@ -248,8 +248,8 @@ impl FrozenState for FrozenRegisters {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Index, Term};
     use super::*;
+    use crate::ids::{Index, Term};
 
     const RULES: RegisterOptions = RegisterOptions {
         is_honest: true,

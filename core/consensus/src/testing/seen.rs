@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{
-    Configuration, Generation, GenerationPhase, GroupMachine, Index, Member, Position, Role, Seal,
-    Status, Term,
-};
+use crate::driver::{Role, Status};
+use crate::entries::{Configuration, GenerationPhase, Seal};
+use crate::group::GroupMachine;
+use crate::ids::{Generation, Index, Member, Position, Term};
 
 /// The status of a member after its last step. Each start of a node creates a new one.
 #[derive(Clone, Debug)]

@@ -3,7 +3,10 @@ use smalti_base::id::{Digest, Incarnation, PeerId};
 
 use super::agreed::Departures;
 use super::*;
-use crate::OutputsBuilder;
+use crate::application::OutputsBuilder;
+use crate::driver::Outcome;
+use crate::entries::{Configuration, Entry, Payload, Seal, Summary};
+use crate::ids::{Generation, Index, Member, Position, Term, Version};
 
 fn generation(number: u8) -> Generation {
     Generation(Digest::from_bytes([number; 32]))

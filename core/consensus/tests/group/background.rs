@@ -1,5 +1,8 @@
 //! A member remains available while a background job applies commands.
 
+use smalti_consensus::driver::ReadId;
+use smalti_consensus::entries::COMMAND_LEN_MAX;
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -6,7 +6,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_consensus::*;
+use smalti_consensus::config::{Config, LeadershipPreference, Storage};
+use smalti_consensus::driver::{CallId, Input, Outcome, Role, Status};
+use smalti_consensus::ids::Member;
+use smalti_consensus::testing;
 
 use super::Net;
 

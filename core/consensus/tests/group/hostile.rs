@@ -1,7 +1,10 @@
 //! Tests that a member rejects protocol violations without panicking.
 
 use smalti_base::id::{Digest, PeerId};
-use smalti_consensus::*;
+use smalti_consensus::driver::{Input, Output};
+use smalti_consensus::entries::Entry;
+use smalti_consensus::ids::{Generation, Index, Position, Term};
+use smalti_consensus::messages::{Append, Message};
 
 use super::{Single, blank, hello, position, receive_in, single};
 

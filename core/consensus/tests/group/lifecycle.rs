@@ -8,9 +8,18 @@ use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::application::{ApplyContext, FrozenState, OutputsBuilder, ReplicatedState};
+use smalti_consensus::config::{Config, Storage};
+use smalti_consensus::driver::{Creation, Event, Input, Output, ReadId, StopReason, WriteId};
+use smalti_consensus::entries::{Configuration, Entry, Payload};
 use smalti_consensus::group::GroupMachine;
+use smalti_consensus::ids::{Generation, Index, Member, Position, Run, Term};
+use smalti_consensus::messages::{
+    Append, AppendOutcome, AppendReply, Envelope, ForceReason, Intent, Message, ProbeMessage,
+    RecoveryPromise, ReplicaDigest, VersionAnnouncement,
+};
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 use smalti_consensus::testing::{Boot, List};
-use smalti_consensus::*;
 
 use super::{hello, incarnation};
 

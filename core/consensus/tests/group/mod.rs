@@ -18,11 +18,16 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::config::{Config, LeadershipPreference};
+use smalti_consensus::driver::{CallId, Input, Job, Outcome, Output, Role, Status};
+use smalti_consensus::entries::{Entry, Payload, SharedOptions};
 use smalti_consensus::group::GroupMachine;
+use smalti_consensus::ids::{Generation, Index, Position, Run, Runs, Term};
+use smalti_consensus::limits::DiskLevel;
+use smalti_consensus::messages::{Envelope, Hello, Intent, Message};
 use smalti_consensus::testing::{
     Boot, Cluster, Harness, Hooks, Ledger, LedgerOptions, List, MemberBehavior, peer,
 };
-use smalti_consensus::*;
 
 /// The calls and reads that have completed.
 #[derive(Default)]

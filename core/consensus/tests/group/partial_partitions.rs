@@ -2,7 +2,8 @@
 
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_consensus::*;
+use smalti_consensus::config::Config;
+use smalti_consensus::driver::{Input, ReadId};
 
 use super::Net;
 

@@ -3,7 +3,9 @@
 use smalti_base::Machine;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_consensus::*;
+use smalti_consensus::config::{Config, InternalSettings};
+use smalti_consensus::driver::{Input, Role};
+use smalti_consensus::ids::Term;
 
 use super::Net;
 

@@ -13,13 +13,13 @@ use rand_chacha::rand_core::SeedableRng;
 use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::testing::Adapter;
 use smalti_base::time::{Duration, WallTime};
-use smalti_consensus::InternalSettings;
+use smalti_consensus::backup::RestoreStep;
+use smalti_consensus::config::{Config, InternalSettings, LeadershipPreference, Storage};
+use smalti_consensus::driver::{CallId, Creation, Input, ReadId, Role};
+use smalti_consensus::entries::{CommandsBuilder, RULES_RELEASE};
+use smalti_consensus::ids::{Index, LocalName, NodeName, Term, Zone};
 use smalti_consensus::testing::{
     Boot, Cluster, Harness, Hooks, Image, LedgerOptions, List, MemberBehavior, peer,
-};
-use smalti_consensus::{
-    CallId, CommandsBuilder, Config, Creation, Index, Input, LeadershipPreference, LocalName,
-    NodeName, RULES_RELEASE, ReadId, RestoreStep, Role, Storage, Term, Zone,
 };
 
 use self::trace::{Detail, Trace};

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use smalti_base::Mutant;
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 
 use crate::raft::script;
 

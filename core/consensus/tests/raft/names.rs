@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use smalti_consensus::entries::Configuration;
+use smalti_consensus::ids::{Generation, Member, Position};
 use smalti_consensus::testing::node_of;
-use smalti_consensus::{Configuration, Generation, Member, Position};
 
 /// The names that have been assigned so far.
 #[derive(Default)]

@@ -5,7 +5,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 
 use crate::raft::commands::Interpreter;
 

@@ -1,13 +1,18 @@
 //! Formats messages, entries, writes and events as short lines.
 
-use smalti_consensus::events::EventBatch;
-use smalti_consensus::group::GroupMachine;
-use smalti_consensus::testing::{List, node_of};
-use smalti_consensus::{
-    Append, AppendOutcome, AppendReply, Discarded, Entry, Event, EventsReply, GenerationPhase,
-    Index, Member, Merge, Message, Outcome, Payload, ProbeMessage, QuorumLoss, Recovery, Rejection,
-    Status, Summary, SurvivingState, TransferError, Vote, VoteRequest, Write,
+use smalti_consensus::driver::{
+    Discarded, Event, Outcome, Recovery, Rejection, Status, TransferError,
 };
+use smalti_consensus::entries::{Entry, GenerationPhase, Payload, Summary};
+use smalti_consensus::event_log::EventBatch;
+use smalti_consensus::group::GroupMachine;
+use smalti_consensus::ids::{Index, Member};
+use smalti_consensus::messages::{
+    Append, AppendOutcome, AppendReply, EventsReply, Merge, Message, ProbeMessage, QuorumLoss,
+    SurvivingState, Vote, VoteRequest,
+};
+use smalti_consensus::storage::Write;
+use smalti_consensus::testing::{List, node_of};
 
 use crate::raft::names::{Names, name, position};
 

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 
 use crate::raft::commands::Interpreter;
 

@@ -16,8 +16,10 @@ use smalti_base::id::{Digest, GroupId, UniqueId};
 use smalti_base::text::{DisplayText, Name};
 use smalti_base::time::WallTime;
 use smalti_base::wire;
-use smalti_consensus::events::{EVENT_LEN_MAX, EventBatch};
-use smalti_consensus::{CHUNK_LEN_MAX, Replaced, Version};
+use smalti_consensus::driver::Replaced;
+use smalti_consensus::event_log::{EVENT_LEN_MAX, EventBatch};
+use smalti_consensus::ids::Version;
+use smalti_consensus::storage::CHUNK_LEN_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::groups::error::QueryError;
@@ -130,7 +132,8 @@ impl BackupInfo {
     /// backups that a member writes to its data directory before it replaces its state.
     #[must_use]
     pub fn omits_events(&self) -> bool {
-        smalti_consensus::emitted_events(&self.effects).is_ok_and(|end| end > self.events.end)
+        smalti_consensus::application::emitted_events(&self.effects)
+            .is_ok_and(|end| end > self.events.end)
     }
 }
 
@@ -425,7 +428,7 @@ impl From<io::Error> for BackupError {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use smalti_consensus::{Generation, Index};
+    use smalti_consensus::ids::{Generation, Index};
 
     use super::*;
 

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{PeerId, UniqueId};
-use smalti_consensus::{Generation, Position, Retention};
+use smalti_consensus::entries::Retention;
+use smalti_consensus::ids::{Generation, Position};
 
 /// An admin command for a group, which an operator sends with
 /// [`Admin::operate`](crate::admin::Admin::operate).

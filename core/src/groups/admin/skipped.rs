@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
-use smalti_consensus::{Generation, Position};
+use smalti_consensus::ids::{Generation, Position};
 use tokio::sync::Mutex;
 
 use crate::runtime::{Disk, Runtime};

@@ -7,7 +7,10 @@ use std::sync::Arc;
 use smalti_base::error::Error;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{Generation, Input, LeadershipPreference, Retention, TransferError};
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::driver::{Input, TransferError};
+use smalti_consensus::entries::Retention;
+use smalti_consensus::ids::Generation;
 
 use super::commands::{SendMode, SendOptions};
 use super::conditions::GroupConditions;

@@ -8,12 +8,14 @@ use smalti_base::id::{Digest, GroupId};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::{mutant, wire};
+use smalti_consensus::application::ReplicatedState as _;
+use smalti_consensus::backup::{RestoreOutcome, RestoreStep};
+use smalti_consensus::config::Storage;
 use smalti_consensus::creation::GroupInput;
-use smalti_consensus::events::{EventBatch, EventLineage};
-use smalti_consensus::{
-    Input, Outcome, Rejection, Replaced, ReplicatedState as _, RestoreError, RestoreOutcome,
-    RestoreStep, Storage, Version,
-};
+use smalti_consensus::driver::{Input, Outcome, Rejection, Replaced};
+use smalti_consensus::event_log::{EventBatch, EventLineage};
+use smalti_consensus::ids::Version;
+use smalti_consensus::storage::RestoreError;
 use tokio::io::AsyncWrite;
 
 use super::builder::COMMAND_TIMEOUT;
@@ -255,7 +257,7 @@ impl Groups {
     pub(super) fn submit(
         &self,
         group: GroupId,
-        commands: smalti_consensus::Commands,
+        commands: smalti_consensus::entries::Commands,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let (reply, outcomes) = oneshot::channel();
         let event = Event::Execute {

@@ -10,8 +10,9 @@ use smalti_base::error::invalid_input;
 use smalti_base::id::GroupId;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
+use smalti_consensus::config::{Config, Storage};
+use smalti_consensus::ids::Position;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
-use smalti_consensus::{Config, Position, Storage};
 
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica};

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
-use smalti_consensus::VersionLimit;
-use smalti_consensus::{Commands, Term};
+use smalti_consensus::application::VersionLimit;
+use smalti_consensus::entries::Commands;
+use smalti_consensus::ids::Term;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::Instrument;
 

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use smalti_base::id::PeerId;
-use smalti_consensus::{Index, Version};
+use smalti_consensus::ids::{Index, Version};
 
 use crate::groups::error::Stopped;
 use crate::groups::status::GroupStatus;
@@ -270,7 +270,8 @@ mod tests {
 
     use futures_util::FutureExt;
     use smalti_base::id::Digest;
-    use smalti_consensus::{Generation, Role};
+    use smalti_consensus::driver::Role;
+    use smalti_consensus::ids::Generation;
 
     use super::*;
 

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
-use smalti_consensus::{Config, Index, Position, ReplicatedState, Term};
+use smalti_consensus::application::ReplicatedState;
+use smalti_consensus::config::Config;
+use smalti_consensus::ids::{Index, Position, Term};
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;

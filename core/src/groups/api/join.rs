@@ -8,14 +8,15 @@ use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
+use smalti_consensus::application::ReplicatedState;
+use smalti_consensus::config::{Config, LeadershipPreference, Storage};
 use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
+use smalti_consensus::driver::{Identity, Input, MemberOptions};
+use smalti_consensus::entries::Difference;
 use smalti_consensus::group::GroupMachine;
+use smalti_consensus::ids::{LocalName, NodeName, Position};
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{
-    Config, Damage, Difference, Identity, Input, InstallError, LeadershipPreference, LocalName,
-    MemberOptions, NodeName, Position, Recovered, ReplicatedState, RestoreError, Storage,
-    StorageError,
-};
+use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 
 use super::backlog::CommandBacklog;

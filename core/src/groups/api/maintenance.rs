@@ -1,7 +1,8 @@
 //! The background tasks that watch a node's disk and distribute its resources.
 
 use smalti_base::time::Duration;
-use smalti_consensus::{DiskLevel, Input};
+use smalti_consensus::driver::Input;
+use smalti_consensus::limits::DiskLevel;
 
 use super::registry::Groups;
 use crate::groups::status::metrics::DiskMetrics;

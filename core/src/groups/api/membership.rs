@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, Weak};
 use smalti_base::error::{Error, ErrorKind, context, uncertain};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
-use smalti_consensus::{Config, LeaveRefusal, Storage};
+use smalti_consensus::config::{Config, Storage};
+use smalti_consensus::driver::LeaveRefusal;
 use tokio::sync::broadcast;
 
 use super::commands::CommandQueue;

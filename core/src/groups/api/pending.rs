@@ -6,9 +6,9 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use smalti_consensus::{
-    COMMAND_LEN_MAX, Commands, CommandsBuilder, Index, Outcome, Rejection, Version,
-};
+use smalti_consensus::driver::{Outcome, Rejection};
+use smalti_consensus::entries::{COMMAND_LEN_MAX, Commands, CommandsBuilder};
+use smalti_consensus::ids::{Index, Version};
 
 use super::commands::{BUDGET, CommandQueue, CommandSender, SendMode, SendOptions};
 use crate::groups::error::CommandError;

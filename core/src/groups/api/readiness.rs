@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::Input;
+use smalti_consensus::driver::Input;
 
 use super::registry::Groups;
 use crate::discovery::cli::lasting_peers;

@@ -12,8 +12,10 @@ use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
+use smalti_consensus::bonds;
 use smalti_consensus::creation::{GroupInput, Waiting};
-use smalti_consensus::{Generation, Input, Position, Zone, bonds};
+use smalti_consensus::driver::Input;
+use smalti_consensus::ids::{Generation, Position, Zone};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -91,7 +93,7 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) resources: Arc<NodeResources>,
     pub(in crate::groups) skipped: SkippedEntries,
     pub(in crate::groups) departure_window: Duration,
-    pub(in crate::groups) default_config: smalti_consensus::Config,
+    pub(in crate::groups) default_config: smalti_consensus::config::Config,
     pub(super) zone: Option<Zone>,
     pub(super) started_at: Instant,
     pub(super) startup: Startup,
@@ -155,7 +157,7 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) skipped: SkippedEntries,
     pub(crate) departure_window: Duration,
     pub(crate) bonds: bonds::Config,
-    pub(crate) consensus: smalti_consensus::Config,
+    pub(crate) consensus: smalti_consensus::config::Config,
 }
 
 /// Starts the bond multiplexer and group creation, and returns an empty registry.
@@ -380,7 +382,7 @@ impl Groups {
         &self,
         group: GroupId,
         operation: Operation,
-        commands: Option<smalti_consensus::Commands>,
+        commands: Option<smalti_consensus::entries::Commands>,
     ) -> Result<(), OperationRefused> {
         if operation == Operation::Forget {
             // The node's log has the cause of any other error.

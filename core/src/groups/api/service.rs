@@ -7,8 +7,9 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::{value, wire};
+use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{MESSAGE_LEN_MAX, ReadAnswer};
-use smalti_consensus::{Version, VersionLimit};
+use smalti_consensus::ids::Version;
 
 use super::commands::CommandQueue;
 use super::registry::Groups;

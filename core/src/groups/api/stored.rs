@@ -14,8 +14,9 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::wire;
+use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
-use smalti_consensus::{LeadershipPreference, Storage, StorageError};
+use smalti_consensus::storage::StorageError;
 
 use super::builder::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, LocalReplica};
@@ -128,7 +129,7 @@ impl GroupDescriptor {
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {
-            membership.send_event(Event::Input(smalti_consensus::Input::RewriteRecord));
+            membership.send_event(Event::Input(smalti_consensus::driver::Input::RewriteRecord));
         }
         Ok(())
     }

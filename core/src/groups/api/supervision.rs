@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard};
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::Generation;
+use smalti_consensus::ids::Generation;
 
 use super::membership::LocalMember;
 use super::registry::{Groups, JoinedGroup};
@@ -166,12 +166,12 @@ impl Groups {
                 }
                 Output::SetPreference(preference) => {
                     self.remember_preference(group, preference);
-                    Event::Input(smalti_consensus::Input::SetPreference(preference))
+                    Event::Input(smalti_consensus::driver::Input::SetPreference(preference))
                 }
                 Output::SetUsage(usage) => Event::Usage(usage),
                 Output::ShutDown => Event::ShutDown,
                 Output::Discard => Event::Discard,
-                Output::Restart => Event::Input(smalti_consensus::Input::Restart),
+                Output::Restart => Event::Input(smalti_consensus::driver::Input::Restart),
             };
             self.send_event(group, event);
         }

@@ -18,12 +18,13 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
 use smalti_base::wire::{CloseCode, Side};
 use smalti_base::{Machine, wire};
+use smalti_consensus::bonds;
 use smalti_consensus::bonds::{
     BondInfo, BondRefusal, Bonds, Event, Input, LinkId, LinkStream, Output, Stats,
 };
 use smalti_consensus::group::{DepartedMember, DepartedReply};
 use smalti_consensus::keys::{GroupKey, WriteAccess};
-use smalti_consensus::{Envelope, Priority, bonds};
+use smalti_consensus::messages::{Envelope, Priority};
 use smalti_discovery::Catalog;
 use smalti_discovery::tickets::GateId;
 use tokio::sync::Notify;

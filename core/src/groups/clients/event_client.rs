@@ -5,10 +5,10 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::clients::{FollowEnd, KeyFilter, SelectionInput, Service};
-use smalti_consensus::events::{
-    EventBatch, EventEpoch, EventFollower, EventLineage, EventPosition, EventReply, EventStart,
-    FollowStep,
+use smalti_consensus::event_log::{
+    EventBatch, EventEpoch, EventLineage, EventPosition, EventStart,
 };
+use smalti_consensus::events::{EventFollower, EventReply, FollowStep};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::search::{MemberSearch, SearchEvent};

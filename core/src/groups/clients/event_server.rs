@@ -5,13 +5,11 @@ use std::sync::Arc;
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
 use smalti_collections::log::split_key;
-use smalti_consensus::Index;
 use smalti_consensus::clients::OFFLINE_TIMEOUT;
 use smalti_consensus::clients::{FRAGMENT_LEN, GatewayRefusal, IDLE_INTERVAL, KeyFilter};
-use smalti_consensus::events::{
-    EventBatch, EventPosition, EventReply, EventStart, EventStatus, FilteredEvents, ScanReports,
-    SelectedEvent,
-};
+use smalti_consensus::event_log::{EventBatch, EventPosition, EventStart, EventStatus};
+use smalti_consensus::events::{EventReply, FilteredEvents, ScanReports, SelectedEvent};
+use smalti_consensus::ids::Index;
 
 use super::ClientProtocol;
 use super::server::queue;
@@ -45,7 +43,7 @@ async fn resolve(
     if let EventStart::At(position) = &mut start
         && mutant!(groups.default_config(), EventEpochIgnored)
     {
-        position.epoch = smalti_consensus::events::EventEpoch::NONE;
+        position.epoch = smalti_consensus::event_log::EventEpoch::NONE;
     }
     // A linearizable read ensures that this member is not merely behind the reader.
     let mut is_confirmed = false;

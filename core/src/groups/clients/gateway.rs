@@ -16,7 +16,8 @@ use smalti_consensus::clients::{
     ClientId, ClientMessage, ClientOpening, ClientStream, ClientTraffic, GatewayHealth,
     GatewayMessage, GatewayRefusal, LinkNumber, RESULT_STREAMS, ResultParts, StreamBacklog,
 };
-use smalti_consensus::{Batch, Sequence};
+use smalti_consensus::entries::Batch;
+use smalti_consensus::ids::Sequence;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 

@@ -14,9 +14,10 @@ use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::value;
-use smalti_consensus::VersionLimit;
+use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{FollowEnd, Service};
-use smalti_consensus::{COMMAND_LEN_MAX, Difference, Version};
+use smalti_consensus::entries::{COMMAND_LEN_MAX, Difference};
+use smalti_consensus::ids::Version;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::DropGuard;
 

@@ -3,12 +3,12 @@
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
-use smalti_consensus::Storage;
 use smalti_consensus::clients::{
     Candidate, ClientOpening, ClientRequest, FollowEnd, GatewayAccepted, GatewayMessage,
     GatewayRefusal, RESULT_STREAMS, Service,
 };
-use smalti_consensus::events::EventStart;
+use smalti_consensus::config::Storage;
+use smalti_consensus::event_log::EventStart;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
 use super::ClientProtocol;

@@ -11,7 +11,8 @@ use smalti_consensus::clients::{
     ClientMachine, ClientMessage, FollowEnd, GatewayMessage, GatewayRefusal, GatewayStatus,
     ReadAnswer, ReadFailure, ReadMode, SelectionInput,
 };
-use smalti_consensus::{CallId, Outcome, Rejection, Version};
+use smalti_consensus::driver::{CallId, Outcome, Rejection};
+use smalti_consensus::ids::Version;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

@@ -1,8 +1,8 @@
 //! Checks the tickets of nodes that report a deletion.
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_consensus::Deletions;
 use smalti_consensus::creation::GroupInput;
+use smalti_consensus::entries::Deletions;
 
 use super::Creation;
 use crate::task::{Tasks, warn_limited};

@@ -12,10 +12,13 @@ use smalti_base::id::UniqueId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
-use smalti_consensus::{
-    ApplyContext, ChunkReader, ChunkStream, Config, FrozenState, OutputsBuilder, Position,
-    ReplicatedState, RestoreError, StateRefusal, TestDecoder, Version, VersionLimit,
+use smalti_consensus::application::{
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
+    TestDecoder, VersionLimit,
 };
+use smalti_consensus::config::Config;
+use smalti_consensus::ids::{Position, Version};
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::codec::{CommandCodec, push_output, push_refusal};
 use super::guarded::entry_of;

@@ -2,11 +2,11 @@
 
 use bytes::BytesMut;
 use smalti_base::value::{DecodeError, EncodeError};
-use smalti_consensus::OutputsBuilder;
+use smalti_consensus::application::OutputsBuilder;
 
 use crate::groups::error::CommandError;
 
-/// The caller's side of a [`ReplicatedState`](smalti_consensus::ReplicatedState).
+/// The caller's side of a [`ReplicatedState`](smalti_consensus::application::ReplicatedState).
 pub(crate) trait CommandCodec {
     type Command;
     type Output;

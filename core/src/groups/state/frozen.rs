@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{CHUNK_LEN_MAX, CHUNKS_MAX, ChunkStream, FrozenState, Index};
+use smalti_consensus::application::{ChunkStream, FrozenState};
+use smalti_consensus::ids::Index;
+use smalti_consensus::storage::{CHUNK_LEN_MAX, CHUNKS_MAX};
 
 /// The maximum number of chunks when a simulation shortens the chunk length. If a state would need
 /// more chunks than this, the usual chunk length is used.

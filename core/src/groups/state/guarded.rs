@@ -10,10 +10,11 @@ use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::text::{DisplayText, Name};
 use smalti_base::value;
-use smalti_consensus::{
-    ApplyContext, CHUNK_LEN, ChunkReader, ChunkStream, FrozenState, Index, OutputsBuilder,
-    Position, ReplicatedState, RestoreError, Version,
+use smalti_consensus::application::{
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
+use smalti_consensus::ids::{Index, Position, Version};
+use smalti_consensus::storage::{CHUNK_LEN, ChunkReader, RestoreError};
 
 use super::adapter::state_of;
 use super::codec::push_refusal;

@@ -5,7 +5,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::UniqueId;
 use smalti_base::{unique_id, value};
-use smalti_consensus::{ApplyContext, ChunkReader, LeadershipPreference, RestoreError, Version};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::ids::Version;
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use super::frozen::STATE_CHUNKS_MAX;
 
@@ -130,7 +133,7 @@ pub trait StateMachine: Send + 'static {
     /// Applies a committed command, and returns its output. This method must be deterministic.
     ///
     /// By default, it runs on the group's async task and must not block. If it can be slow, enable
-    /// [`blocking_apply`](smalti_consensus::Config::blocking_apply).
+    /// [`blocking_apply`](smalti_consensus::config::Config::blocking_apply).
     fn apply(&mut self, command: Self::Command, context: ApplyContext) -> Self::Output;
 
     /// Applies consecutive commands, and passes their outputs to `output` in order.
@@ -166,9 +169,9 @@ pub trait StateMachine: Send + 'static {
     /// Returns a snapshot of the current state, which later commands must not affect.
     ///
     /// This method is called a few times every
-    /// [`snapshot_interval`](smalti_consensus::Config::snapshot_interval) entries, and no command
-    /// is applied during the call. Persistent data structures are a good fit, because they are
-    /// cheap to clone.
+    /// [`snapshot_interval`](smalti_consensus::config::Config::snapshot_interval) entries, and no
+    /// command is applied during the call. Persistent data structures are a good fit, because they
+    /// are cheap to clone.
     fn snapshot(&self) -> Self::Snapshot;
 
     /// Replaces the current state with a snapshot.

@@ -1,10 +1,10 @@
 //! The placeholder for the state machine of a passive member.
 
 use smalti_base::id::UniqueId;
-use smalti_consensus::{
-    ApplyContext, ChunkReader, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
-    RestoreError,
+use smalti_consensus::application::{
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 /// A state that ignores the contents of snapshots, and that cannot be encoded.
 #[derive(Clone, Copy)]

@@ -3,7 +3,8 @@
 use smalti_base::id::PeerId;
 use smalti_consensus as consensus;
 use smalti_consensus::bonds::BondRefusal;
-use smalti_consensus::{Difference, Generation, Index};
+use smalti_consensus::entries::Difference;
+use smalti_consensus::ids::{Generation, Index};
 
 use super::generation_changes::GenerationChange;
 use crate::groups::error::Stopped;
@@ -65,31 +66,37 @@ pub enum GroupEvent {
 
 impl GroupEvent {
     /// Converts an event of the consensus state machine, unless the application sees it elsewhere.
-    pub(in crate::groups) fn of(event: consensus::Event) -> Option<Self> {
+    pub(in crate::groups) fn of(event: consensus::driver::Event) -> Option<Self> {
         Some(match event {
-            consensus::Event::Joined(generation) => Self::Joined(generation),
-            consensus::Event::LeftGeneration(generation) => Self::LeftGeneration(generation),
-            consensus::Event::Leader(_, leader) => Self::Leader(leader.map(|leader| leader.peer)),
-            consensus::Event::Restored(index) => Self::Restored(index),
-            consensus::Event::Voting(votes) => Self::Voting(votes),
-            consensus::Event::Discarded(it) => {
+            consensus::driver::Event::Joined(generation) => Self::Joined(generation),
+            consensus::driver::Event::LeftGeneration(generation) => {
+                Self::LeftGeneration(generation)
+            }
+            consensus::driver::Event::Leader(_, leader) => {
+                Self::Leader(leader.map(|leader| leader.peer))
+            }
+            consensus::driver::Event::Restored(index) => Self::Restored(index),
+            consensus::driver::Event::Voting(votes) => Self::Voting(votes),
+            consensus::driver::Event::Discarded(it) => {
                 Self::GenerationChanged(GenerationChange::of_split_brain(*it))
             }
-            consensus::Event::QuorumLost(stalled) => Self::QuorumLost {
+            consensus::driver::Event::QuorumLost(stalled) => Self::QuorumLost {
                 generation: stalled.generation,
                 missing: stalled.missing.iter().map(|it| it.peer).collect(),
             },
-            consensus::Event::Recovered(it) => {
+            consensus::driver::Event::Recovered(it) => {
                 Self::GenerationChanged(GenerationChange::of_recovery(*it))
             }
-            consensus::Event::Differs(peer, difference) => Self::Incompatible(peer, difference),
-            consensus::Event::Diverged(peer, index) => Self::Diverged(peer, index),
-            consensus::Event::Committed(_)
-            | consensus::Event::RestoreFailed(_)
-            | consensus::Event::CopyErased
-            | consensus::Event::Suspended(_)
-            | consensus::Event::LeaveRefused(_)
-            | consensus::Event::TransferEnded(_) => return None,
+            consensus::driver::Event::Differs(peer, difference) => {
+                Self::Incompatible(peer, difference)
+            }
+            consensus::driver::Event::Diverged(peer, index) => Self::Diverged(peer, index),
+            consensus::driver::Event::Committed(_)
+            | consensus::driver::Event::RestoreFailed(_)
+            | consensus::driver::Event::CopyErased
+            | consensus::driver::Event::Suspended(_)
+            | consensus::driver::Event::LeaveRefused(_)
+            | consensus::driver::Event::TransferEnded(_) => return None,
         })
     }
 }

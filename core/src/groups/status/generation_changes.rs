@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use smalti_base::sync::IgnorePoison;
 use smalti_collections::{Collection, collection};
-use smalti_consensus::{self as consensus, ChunkReader, Generation, RestoreError, Version};
+use smalti_consensus as consensus;
+use smalti_consensus::ids::{Generation, Version};
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use crate::groups::state::adapter::state_of;
 use crate::groups::state::machine::Snapshot;
@@ -65,7 +67,7 @@ pub enum GenerationChangeCause {
     LostQuorum {
         /// Whether an in-memory group has recovered on proof that the previous generation could not
         /// continue. If `false`, an operator forced the recovery or
-        /// [`recover_after`](consensus::Config::recover_after) expired.
+        /// [`recover_after`](consensus::config::Config::recover_after) expired.
         is_proved: bool,
     },
 }
@@ -91,7 +93,7 @@ impl GenerationChange {
         self.chunks.as_deref().map(collection).transpose()
     }
 
-    pub(super) fn of_split_brain(discarded: consensus::Discarded) -> Self {
+    pub(super) fn of_split_brain(discarded: consensus::driver::Discarded) -> Self {
         Self {
             number: 0,
             from: discarded.version,
@@ -104,7 +106,7 @@ impl GenerationChange {
         }
     }
 
-    pub(super) fn of_recovery(recovery: consensus::Recovery) -> Self {
+    pub(super) fn of_recovery(recovery: consensus::driver::Recovery) -> Self {
         let is_proved = recovery.is_proved;
         Self {
             number: 0,
@@ -162,13 +164,13 @@ impl GenerationChanges {
 #[cfg(test)]
 mod tests {
     use smalti_base::id::Digest;
-    use smalti_consensus::Index;
+    use smalti_consensus::ids::Index;
 
     use super::*;
 
     fn change(n: u8) -> GenerationChange {
         let generation = |n| Generation(Digest::from_bytes([n; 32]));
-        GenerationChange::of_split_brain(consensus::Discarded {
+        GenerationChange::of_split_brain(consensus::driver::Discarded {
             version: Version {
                 generation: generation(n),
                 index: Index(1),

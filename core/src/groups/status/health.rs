@@ -8,9 +8,9 @@ use smalti_base::id::PeerId;
 use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
 use smalti_base::wire::bounded_list;
-use smalti_consensus::Conflict;
-use smalti_consensus::MEMBERS_MAX;
 use smalti_consensus::creation::Waiting;
+use smalti_consensus::entries::Conflict;
+use smalti_consensus::messages::MEMBERS_MAX;
 
 use super::GroupStatus;
 use crate::groups::Stopped;
@@ -282,7 +282,7 @@ impl fmt::Display for Unavailable {
 #[cfg(test)]
 mod tests {
     use smalti_base::id::Digest;
-    use smalti_consensus::Generation;
+    use smalti_consensus::ids::Generation;
 
     use super::*;
     use crate::groups::Stopped;

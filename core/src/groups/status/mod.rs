@@ -11,10 +11,10 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_consensus::bonds::{BondInfo, BondState};
 use smalti_consensus::creation::Waiting;
-use smalti_consensus::events::EventRange;
-use smalti_consensus::{
-    Conflict, Generation, Index, MemberFlags, Position, Redundancy, Role, Status, Term, Version,
-};
+use smalti_consensus::driver::{MemberFlags, Redundancy, Role, Status};
+use smalti_consensus::entries::Conflict;
+use smalti_consensus::event_log::EventRange;
+use smalti_consensus::ids::{Generation, Index, Position, Term, Version};
 
 use super::admin::operation::OperationRefused;
 use super::error::Stopped;

@@ -29,7 +29,9 @@ use std::sync::Arc;
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
 use smalti_base::text::Name;
-use smalti_consensus::{Difference, Generation, LeadershipPreference, Retention, Storage};
+use smalti_consensus::config::{LeadershipPreference, Storage};
+use smalti_consensus::entries::{Difference, Retention};
+use smalti_consensus::ids::Generation;
 
 pub(crate) use self::settings::ContentType;
 pub(super) use self::settings::{MemberSettings, Mismatch};

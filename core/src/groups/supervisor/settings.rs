@@ -5,7 +5,8 @@ use std::fmt;
 
 use smalti_base::id::{GroupId, UniqueId};
 use smalti_base::text::Name;
-use smalti_consensus::{Config, LeadershipPreference, Retention};
+use smalti_consensus::config::{Config, LeadershipPreference};
+use smalti_consensus::entries::Retention;
 
 use crate::tickets::Validators;
 

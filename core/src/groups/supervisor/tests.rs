@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::{Mutant, MutantTest, assert_noticed};
-use smalti_consensus::Config;
+use smalti_consensus::config::Config;
 
 use super::*;
 use crate::tickets::{Holder, TicketClass, TicketPredicate, Validators};

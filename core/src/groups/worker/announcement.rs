@@ -3,7 +3,7 @@
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::id::GroupId;
 use smalti_base::text::Name;
-use smalti_consensus::Generation;
+use smalti_consensus::ids::Generation;
 use smalti_discovery::{GroupInfo, LocalChange};
 
 use crate::discovery::Discovery;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{CallId, Outcome, Version};
+use smalti_consensus::driver::{CallId, Outcome};
+use smalti_consensus::ids::Version;
 use tokio::sync::Semaphore;
 
 use crate::buggify::BuggifyPoint;

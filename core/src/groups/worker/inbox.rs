@@ -9,7 +9,10 @@ use smalti_base::time::{Duration, Instant};
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
-use smalti_consensus::{Commands, Input, LeaveRefusal, StorageError, Term, WriteId};
+use smalti_consensus::driver::{Input, LeaveRefusal, WriteId};
+use smalti_consensus::entries::Commands;
+use smalti_consensus::ids::Term;
+use smalti_consensus::storage::StorageError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::calls::Outcomes;

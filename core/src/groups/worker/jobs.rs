@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use smalti_base::Machine;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::{Computation, Input, Job, JobId, JobResult, Replaced, StorageError};
+use smalti_consensus::driver::{Computation, Input, Job, JobId, JobResult, Replaced};
+use smalti_consensus::storage::StorageError;
 
 use tokio_util::sync::CancellationToken;
 

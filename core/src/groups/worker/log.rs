@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use smalti_base::id::PeerId;
 use smalti_base::text::Name;
 use smalti_base::time::Instant;
-use smalti_consensus::{Event, LeadershipPreference, Status, Term, TransferError};
+use smalti_consensus::config::LeadershipPreference;
+use smalti_consensus::driver::{Event, Status, TransferError};
+use smalti_consensus::ids::Term;
 
 use crate::groups::error::Stopped;
 use crate::groups::status::GroupStatus;

@@ -24,14 +24,15 @@ use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
-use smalti_consensus::VersionLimit;
+use smalti_consensus;
+use smalti_consensus::application::{ReplicatedState as _, VersionLimit};
 use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput};
+use smalti_consensus::driver::{Claim, Input, Outcome, Output, ReadId, Rejection, WriteId};
 use smalti_consensus::group::{DepartedMember, GroupMachine};
-use smalti_consensus::{
-    self, Claim, Envelope, Index, Input, Outcome, Output, ReadId, Rejection, ReplicatedState as _,
-    StorageError, Version, Write, WriteId,
-};
+use smalti_consensus::ids::{Index, Version};
+use smalti_consensus::messages::Envelope;
+use smalti_consensus::storage::{StorageError, Write};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -257,7 +258,7 @@ impl GroupWorker {
         }
     }
 
-    const fn config(&self) -> &consensus::Config {
+    const fn config(&self) -> &consensus::config::Config {
         self.parts.machine.config()
     }
 
@@ -383,7 +384,7 @@ impl GroupWorker {
                 Input::Limits(limits)
             }
             Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
-                Input::Create(consensus::Creation {
+                Input::Create(consensus::driver::Creation {
                     epoch,
                     time: self.parts.tasks.runtime().wall(),
                     is_restore,
@@ -444,7 +445,7 @@ impl GroupWorker {
 
     /// Returns whether a simulation drops `envelope` to make this replica lag.
     fn is_lagging(&mut self, now: Instant, envelope: &Envelope) -> bool {
-        if !matches!(envelope.message, consensus::Message::Append(_)) {
+        if !matches!(envelope.message, consensus::messages::Message::Append(_)) {
             return false;
         }
         if now >= self.lag.0 + 2 * LAG {
@@ -732,12 +733,12 @@ impl GroupWorker {
         });
     }
 
-    fn event(&mut self, event: consensus::Event) {
+    fn event(&mut self, event: consensus::driver::Event) {
         self.log.event(&self.parts.tasks, &event);
-        if let consensus::Event::TransferEnded(result) = event {
+        if let consensus::driver::Event::TransferEnded(result) = event {
             self.transfers.end(result);
         }
-        if let consensus::Event::LeaveRefused(reason) = event {
+        if let consensus::driver::Event::LeaveRefused(reason) = event {
             for caller in self.leavers.drain(..) {
                 // The caller may have dropped its future.
                 let _ = caller.refusal.send(reason);

@@ -1,6 +1,7 @@
 //! Reports the state and the status of a member to the simulator.
 
-use smalti_consensus::{Index, ReplicatedState as _};
+use smalti_consensus::application::ReplicatedState as _;
+use smalti_consensus::ids::Index;
 
 use super::GroupWorker;
 use crate::groups::status::GroupStatus;

@@ -2,8 +2,9 @@
 
 use std::ops::Deref;
 
+use smalti_consensus::application::ReplicatedState;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{ReplicatedState, Version};
+use smalti_consensus::ids::Version;
 
 use crate::groups::error::QueryError;
 use crate::groups::state::guarded::GuardedState;

@@ -5,7 +5,8 @@ use std::sync::Mutex;
 
 use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::{Deletions, DiskLimits, NodeLimits, SnapshotSource, TurnRequest};
+use smalti_consensus::entries::Deletions;
+use smalti_consensus::limits::{DiskLimits, NodeLimits, SnapshotSource, TurnRequest};
 
 use crate::groups::status::metrics::DiskMetrics;
 use crate::store::Store;
@@ -207,7 +208,8 @@ fn fair_share(budget: u64, mut demands: Vec<u64>) -> u64 {
 #[cfg(test)]
 mod tests {
     use smalti_base::id::GroupId;
-    use smalti_consensus::{Index, SnapshotSource, TurnRequest};
+    use smalti_consensus::ids::Index;
+    use smalti_consensus::limits::{SnapshotSource, TurnRequest};
 
     use super::{NodeResources, SnapshotNeeds, fair_share};
 

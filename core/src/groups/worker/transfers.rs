@@ -1,7 +1,7 @@
 //! The callers that wait for a leadership transfer.
 
 use smalti_base::id::PeerId;
-use smalti_consensus::TransferError;
+use smalti_consensus::driver::TransferError;
 
 use crate::runtime::oneshot;
 

@@ -3,7 +3,8 @@
 use super::GroupWorker;
 use crate::groups::GroupStatus;
 use crate::task::warn_limited;
-use smalti_consensus::{Index, ReplicatedState};
+use smalti_consensus::application::ReplicatedState;
+use smalti_consensus::ids::Index;
 
 impl GroupWorker {
     /// Updates the number of undecodable values, unless a job has the state.

@@ -3,8 +3,8 @@
 use smalti_base::id::PeerId;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::Difference;
 use smalti_consensus::creation::Waiting;
+use smalti_consensus::entries::Difference;
 
 /// Shorter waits are a normal part of creation, and are not logged.
 const LOGS_AFTER: Duration = Duration::from_secs(1);

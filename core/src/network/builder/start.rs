@@ -9,7 +9,7 @@ use smalti_base::Error;
 use smalti_base::error::{ErrorKind, context, invalid_input};
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
 use smalti_base::wire::NetworkSecret;
-use smalti_consensus::Zone;
+use smalti_consensus::ids::Zone;
 use smalti_discovery::{BootstrapPeer, Config, Identity};
 use tokio::sync::mpsc;
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::events::{EventBatch, EventEpoch, EventRange};
+use smalti_consensus::event_log::{EventBatch, EventEpoch, EventRange};
 use smalti_consensus::stored;
 
 use crate::runtime::{Disk, DiskFile};

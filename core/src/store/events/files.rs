@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::{value, wire};
-use smalti_consensus::events::{
+use smalti_consensus::entries::Retention;
+use smalti_consensus::event_log::{
     EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
 };
+use smalti_consensus::ids::Generation;
 use smalti_consensus::stored::Stored;
-use smalti_consensus::{Generation, Retention};
 
 use super::file::{EventFile, FileCursor, FileRead, READ_LEN, position_after, read_range};
 use crate::runtime::{Disk, DiskFile};

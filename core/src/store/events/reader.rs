@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
-use smalti_consensus::events::{
+use smalti_consensus::event_log::{
     EventBatch, EventEpoch, EventPosition, EventRange, EventStart, EventStatus,
 };
 

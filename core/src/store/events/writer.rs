@@ -6,8 +6,9 @@ use std::sync::{Arc, Weak};
 use smalti_base::id::GroupId;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
-use smalti_consensus::events::{EventBatch, EventRange, EventStatus, EventWrite};
-use smalti_consensus::{JobResult, StorageError};
+use smalti_consensus::driver::JobResult;
+use smalti_consensus::event_log::{EventBatch, EventRange, EventStatus, EventWrite};
+use smalti_consensus::storage::StorageError;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::budget::EventBudget;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use smalti_consensus::{Chunk, ChunkHandle, StorageError};
+use smalti_consensus::storage::{Chunk, ChunkHandle, StorageError};
 
 use crate::runtime::{Disk, DiskFile};
 use crate::store::files::{create_empty, disk_error, warn_damaged};

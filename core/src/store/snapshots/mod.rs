@@ -19,7 +19,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId};
 use smalti_base::mutant;
-use smalti_consensus::{Chunk, DownloadPart, Manifest, Position, Snapshot, StorageError};
+use smalti_consensus::ids::Position;
+use smalti_consensus::storage::{Chunk, DownloadPart, Manifest, Snapshot, StorageError};
 
 use self::file::{GrowingFile, SnapshotFile, missing, name_of, number_of};
 use super::files::{disk_error, remove_if_present};
@@ -119,7 +120,8 @@ impl SnapshotFiles {
         (number, file.or_insert_with(|| GrowingFile::new(number)))
     }
 
-    /// See [`StorageEngine::write_download`](smalti_consensus::StorageEngine::write_download).
+    /// See
+    /// [`StorageEngine::write_download`](smalti_consensus::storage::StorageEngine::write_download).
     pub(super) fn write_download(
         &mut self,
         group: GroupId,

@@ -8,7 +8,8 @@ use bytes::{BufMut, BytesMut};
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::wire;
-use smalti_consensus::{HardState, Index};
+use smalti_consensus::ids::Index;
+use smalti_consensus::storage::HardState;
 
 use crate::runtime::DiskFile;
 use crate::store::records::{Extent, FileId, FileKind};

@@ -6,12 +6,13 @@ use std::ops::RangeBounds;
 use bytes::{BufMut, BytesMut};
 use smalti_base::id::GroupId;
 use smalti_base::wire::{self, WireDecodeError};
+use smalti_consensus::entries::{Entry, Payload};
+use smalti_consensus::ids::Index;
 use smalti_consensus::raft::LogMetadata;
-use smalti_consensus::stored::{self, Stored};
-use smalti_consensus::{
-    Damage, Entry, HardState, Index, Manifest, Payload, Recovered, Snapshot, StorageError,
-    Verified, VerifyCursor, Write,
+use smalti_consensus::storage::{
+    Damage, HardState, Manifest, Recovered, Snapshot, StorageError, Verified, VerifyCursor, Write,
 };
+use smalti_consensus::stored::{self, Stored};
 
 use super::READING;
 use super::format::{Head, MANIFEST, SnapshotHead, WalPosition, WalRecord, encode, unknown_record};
@@ -340,7 +341,7 @@ impl StoredGroup {
         files.load(self.snapshot.insert(stored)).map(Some)
     }
 
-    /// See [`StorageEngine::verify`](smalti_consensus::StorageEngine::verify).
+    /// See [`StorageEngine::verify`](smalti_consensus::storage::StorageEngine::verify).
     pub(super) fn verify(
         &self,
         at: VerifyCursor,

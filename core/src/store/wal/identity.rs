@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
 use smalti_base::wire;
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 
 use super::{OPENING, log_repaired};
 use crate::runtime::Disk;

@@ -33,9 +33,10 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
-use smalti_consensus::{
-    DiskLimits, DownloadPart, Index, Position, Recovered, StorageEngine, StorageError, Verified,
-    VerifyCursor, Write,
+use smalti_consensus::ids::{Index, Position};
+use smalti_consensus::limits::DiskLimits;
+use smalti_consensus::storage::{
+    DownloadPart, Recovered, StorageEngine, StorageError, Verified, VerifyCursor, Write,
 };
 
 pub(crate) use self::format::WalRecord;

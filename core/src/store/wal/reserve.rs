@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use smalti_consensus::{DiskLevel, DiskLimits};
+use smalti_consensus::limits::{DiskLevel, DiskLimits};
 
 use crate::runtime::Disk;
 

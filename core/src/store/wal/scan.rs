@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use smalti_base::id::GroupId;
 use smalti_base::wire;
-use smalti_consensus::Index;
+use smalti_consensus::ids::Index;
 
 use super::format::{
     GroupTag, HEAD_LEN_MIN, Head, Marker, START, WalPosition, WalRecord, file_id, name_of, tag,

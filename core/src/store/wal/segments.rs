@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::mutant;
-use smalti_consensus::DiskLimits;
+use smalti_consensus::limits::DiskLimits;
 
 use super::format::{GroupTag, Marker, START, WalPosition, WalRecord, encode, file_id, name_of};
 use super::log_repaired;

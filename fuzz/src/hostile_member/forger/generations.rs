@@ -1,8 +1,9 @@
 //! Arbitrary messages about conflicts and recoveries.
 
-use smalti_consensus::{
-    ForceReason, LastWrite, Merge, NodeName, ProbeMessage, RecoveryPromise, Seal, Summary,
-    SurvivingLog, SurvivingState,
+use smalti_consensus::entries::{LastWrite, Seal, Summary};
+use smalti_consensus::ids::NodeName;
+use smalti_consensus::messages::{
+    ForceReason, Merge, ProbeMessage, RecoveryPromise, SurvivingLog, SurvivingState,
 };
 
 use super::Forger;
@@ -16,7 +17,7 @@ impl Forger<'_, '_, '_> {
             inherited: self.chance(4).then(|| LastWrite {
                 generation: self.known_generation(),
                 at: self.position(),
-                earlier: smalti_consensus::Position::ZERO,
+                earlier: smalti_consensus::ids::Position::ZERO,
             }),
             overrules: self.chance(4).then(|| self.known_generation()),
             ..Summary::empty(self.known_generation())

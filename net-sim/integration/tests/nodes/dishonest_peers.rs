@@ -22,7 +22,8 @@ use smalti_consensus::clients::{
     CLIENTS_ALPN, ClientOpening, ClientRequest, GatewayAccepted, GatewayMessage, GatewayRefusal,
     KeyFilter, LinkNumber, Service,
 };
-use smalti_consensus::events::{EventPosition, EventReply, EventStart};
+use smalti_consensus::event_log::{EventPosition, EventStart};
+use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{
     GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
 };

@@ -6,7 +6,7 @@ mod tests;
 use std::path::Path;
 
 use smalti_base::id::{NetworkId, SecretKey};
-use smalti_consensus::StorageError;
+use smalti_consensus::storage::StorageError;
 use smalti_core::runtime::OpenStore;
 use smalti_core::{Wal, WalOptions};
 

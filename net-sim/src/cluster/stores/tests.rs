@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use smalti_base::id::{GroupId, Incarnation, SecretKey};
 use smalti_base::time::Instant;
-use smalti_consensus::{HardState, Runs, StorageEngine, StorageError, Term, Write};
+use smalti_consensus::ids::{Runs, Term};
+use smalti_consensus::storage::{HardState, StorageEngine, StorageError, Write};
 use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
 use smalti_core::network::Error;
@@ -18,7 +19,7 @@ use crate::cluster::{AppResult, Cause, Control, Simulation, SimulationError};
 /// Returns a write whose hard state contains `boot`.
 fn write(boot: u64) -> Write {
     let hard_state = HardState {
-        deletions: smalti_consensus::Deletions::NONE,
+        deletions: smalti_consensus::entries::Deletions::NONE,
         is_suspended: false,
         incarnation: Incarnation::from_bytes([7; 16]),
         boot,

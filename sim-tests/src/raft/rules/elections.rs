@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use smalti_consensus::{Member, Message, Position, Role, Term, Vote, VoteRequest};
+use smalti_consensus::driver::Role;
+use smalti_consensus::ids::{Member, Position, Term};
+use smalti_consensus::messages::{Message, Vote, VoteRequest};
 
 use super::points::{self, ReachedPoints};
 use super::senders::MessageSource;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use smalti_base::id::PeerId;
 use smalti_base::time::Instant;
+use smalti_consensus::entries::Entry;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{
-    Append, AppendOutcome, Entry, Index, Member, Message, Position, ProbeMessage, Term,
-};
+use smalti_consensus::ids::{Index, Member, Position, Term};
+use smalti_consensus::messages::{Append, AppendOutcome, Message, ProbeMessage};
 
 use super::log::LogTerms;
 use super::points::{self, ReachedPoints};

@@ -12,7 +12,8 @@
 use std::collections::BTreeMap;
 
 use smalti_consensus::group::{CountedProgress, GroupMachine};
-use smalti_consensus::{AppendOutcome, Index, Member, Message, Position, Term};
+use smalti_consensus::ids::{Index, Member, Position, Term};
+use smalti_consensus::messages::{AppendOutcome, Message};
 
 use super::MemberView;
 use super::log::{LogTerms, ObservedLog};

@@ -6,8 +6,9 @@
 
 use std::rc::Rc;
 
+use smalti_consensus::entries::{Configuration, Payload};
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{Configuration, Index, Payload, Position, Term};
+use smalti_consensus::ids::{Index, Position, Term};
 
 use super::MemberView;
 use super::points::{self, ReachedPoints};

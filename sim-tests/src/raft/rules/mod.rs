@@ -33,11 +33,11 @@ mod tests;
 use std::rc::Rc;
 
 use smalti_base::time::Instant;
+use smalti_consensus::driver::{Input, Output, Role, Status};
+use smalti_consensus::entries::Configuration;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::{
-    Append, Configuration, Envelope, Generation, Index, Input, Member, Message, Output, Position,
-    Role, Status, Term,
-};
+use smalti_consensus::ids::{Generation, Index, Member, Position, Term};
+use smalti_consensus::messages::{Append, Envelope, Message};
 
 use self::elections::ElectionRules;
 use self::follower::FollowerRules;

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use smalti_consensus::{Index, ReadId};
+use smalti_consensus::driver::ReadId;
+use smalti_consensus::ids::Index;
 
 use super::MemberView;
 use super::leader::{LeaderRules, ReadArrival};

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use smalti_base::id::PeerId;
-use smalti_consensus::{Configuration, Envelope, Index, Member, Message, Run, Runs};
+use smalti_consensus::entries::Configuration;
+use smalti_consensus::ids::{Index, Member, Run, Runs};
+use smalti_consensus::messages::{Envelope, Message};
 
 use super::MemberView;
 use super::log::ObservedLog;

@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 
-use smalti_consensus::{Generation, Position, Storage, Term, Write, WriteId};
+use smalti_consensus::config::Storage;
+use smalti_consensus::driver::WriteId;
+use smalti_consensus::ids::{Generation, Position, Term};
+use smalti_consensus::storage::Write;
 
 use super::MemberView;
 use super::log::LogTerms;

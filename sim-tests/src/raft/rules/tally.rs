@@ -1,7 +1,8 @@
 //! Counts the supporters of an election, a commit or a read.
 
+use smalti_consensus::entries::Configuration;
+use smalti_consensus::ids::Member;
 use smalti_consensus::testing::Majorities;
-use smalti_consensus::{Configuration, Member};
 
 use super::senders::{KnownSenders, MessageSource};
 use super::storage::ObservedStorage;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use smalti_consensus::{Input, Storage};
+use smalti_consensus::config::Storage;
+use smalti_consensus::driver::Input;
 use smalti_sim::NodeIndex;
 use smalti_sim::faults::{Fault, Latency};
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
-use smalti_consensus::{Config, LeadershipPreference, ReplicationLimits, Storage};
+use smalti_consensus::config::{Config, LeadershipPreference, ReplicationLimits, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_sim::faults::{Latency, LinkFaults};
 use smalti_sim::rng::{MILLION, Streams, below, between, chance};

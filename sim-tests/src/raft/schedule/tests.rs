@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use smalti_base::Mutant;
-use smalti_consensus::{Config, Storage};
+use smalti_consensus::config::{Config, Storage};
 use smalti_sim::internal::shrink_failure;
 
 use super::action::{ActionKind, ActionTarget, Span, Trigger};

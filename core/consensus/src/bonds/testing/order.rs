@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::Priority;
+use crate::messages::Priority;
 
 #[derive(Clone, Copy)]
 struct SentMessage {

@@ -5,8 +5,8 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 
 use super::super::*;
-use crate::Priority;
 use crate::bonds::testing::{BondNetwork, SECOND, group};
+use crate::messages::Priority;
 
 fn assert_mesh(net: &BondNetwork, numbers: &[u8]) {
     let size = net.ids.len();

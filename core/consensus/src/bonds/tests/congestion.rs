@@ -6,8 +6,8 @@ use smalti_base::wire::CloseCode;
 use super::super::window::WINDOW_MIN;
 use super::super::*;
 use super::hostile::{BondFixture, PEER, message, offer};
-use crate::Priority;
 use crate::bonds::testing::{SECOND, group};
+use crate::messages::Priority;
 
 #[test]
 fn bulk_data_waits_for_acknowledgements_and_control_messages_do_not() {

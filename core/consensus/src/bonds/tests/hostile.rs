@@ -13,9 +13,9 @@ use super::super::machine::GUESTS_MAX;
 use super::super::messages::FrameBuilder;
 use super::super::transmitter::FRAMES_IN_FLIGHT_MAX;
 use super::super::*;
-use crate::Priority;
 use crate::bonds::testing::{BondsNode, SECOND, group, key};
 use crate::keys::WriteAccess;
+use crate::messages::Priority;
 
 pub(super) const LOCAL: PeerId = PeerId::from_bytes([5; 32]);
 pub(super) const PEER: PeerId = PeerId::from_bytes([9; 32]);

@@ -8,9 +8,9 @@ use proptest::sample::select;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
 
-use crate::Priority;
 use crate::bonds::LinkStream;
 use crate::bonds::testing::{self, BY_TICKET, BondNetwork, SECOND};
+use crate::messages::Priority;
 
 #[derive(Clone, Debug)]
 enum Op {

@@ -7,8 +7,8 @@ use smalti_base::{Mutant, MutantTest, assert_noticed};
 use super::super::outbox::SHORT_LEN_MAX;
 use super::super::*;
 use super::hostile::{BondFixture, message};
-use crate::Priority::{Control, Normal};
 use crate::bonds::testing::{BondNetwork, SECOND};
+use crate::messages::Priority::{Control, Normal};
 
 const LONG: usize = SHORT_LEN_MAX + 1;
 

@@ -6,9 +6,11 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::sources::{FetchTarget, Pick, Source, Sources};
-use crate::events::{EventBatch, EventRange};
+use crate::config::Config;
+use crate::event_log::{EventBatch, EventRange};
+use crate::ids::{Generation, Index, Member};
+use crate::messages::{EventsReply, Message};
 use crate::snapshots::serve::REPLY_BYTES;
-use crate::{Config, EventsReply, Generation, Index, Member, Message};
 
 /// A source's response that it cannot send some events.
 #[derive(Clone, Copy, Debug)]

@@ -30,11 +30,13 @@ use self::sources::{FetchTarget, Pick, Sources};
 use self::transfer::{DownloadStep, SnapshotDownload};
 use super::room::DownloadRoom;
 use super::serve::REPLY_BYTES;
+use crate::config::Config;
 use crate::context::Context;
-use crate::{
-    Config, DownloadPart, Entry, Generation, Index, Manifest, Member, Message, Payload, Position,
-    Snapshot, StorageError, Term, TurnRequest,
-};
+use crate::entries::{Entry, Payload};
+use crate::ids::{Generation, Index, Member, Position, Term};
+use crate::limits::TurnRequest;
+use crate::messages::Message;
+use crate::storage::{DownloadPart, Manifest, Snapshot, StorageError};
 
 /// The initial parameters of a catch-up.
 #[derive(Clone, Copy, Debug)]
@@ -332,7 +334,7 @@ impl CatchUp {
         }
     }
 
-    /// See [`Status::saving`](crate::Status::saving).
+    /// See [`Status::saving`](crate::driver::Status::saving).
     pub(crate) fn saving(&self) -> Option<TurnRequest> {
         self.transfer.saving()
     }

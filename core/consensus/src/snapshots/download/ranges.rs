@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 
 use smalti_base::id::PeerId;
 
+use crate::entries::Entry;
+use crate::ids::{Index, Term};
 use crate::snapshots::serve::REPLY_BYTES;
-use crate::{Entry, Index, Term};
 
 /// The maximum number of ranges that are requested or buffered at a time.
 pub(crate) const RANGES_MAX: usize = 32;

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 
-use crate::{Chunk, DownloadPart, Manifest, Position};
+use crate::ids::Position;
+use crate::storage::{Chunk, DownloadPart, Manifest};
 
 /// The size of one write, as a multiple of the buffer length.
 const PART_FACTOR: u64 = 2;

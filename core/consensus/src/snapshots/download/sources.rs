@@ -7,9 +7,11 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::window::{RequestWindow, WINDOW_MAX};
-use crate::events::EventRange;
+use crate::config::Config;
+use crate::event_log::EventRange;
+use crate::ids::{Generation, Index, Member, Position};
 use crate::snapshots::serve::REPLY_BYTES;
-use crate::{CHUNK_LEN, Config, Generation, Index, Member, Position};
+use crate::storage::CHUNK_LEN;
 
 /// The number of consecutive timeouts after which a source is only used as a last resort.
 const FAILURES_MAX: u32 = 3;

@@ -8,10 +8,11 @@ use smalti_base::time::{Duration, Instant};
 
 use super::received::ReceivedChunks;
 use super::sources::{FetchTarget, Pick, Sources};
+use crate::ids::{Generation, Index, Position};
+use crate::limits::{DiskLevel, SnapshotSource, TurnRequest};
 use crate::snapshots::room::DownloadRoom;
-use crate::{
-    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, DiskLevel, Generation, Index, Manifest, Position,
-    Snapshot, SnapshotSource, StorageError, TurnRequest, chunk_digest,
+use crate::storage::{
+    CHUNK_LEN, CHUNK_LEN_MAX, CHUNKS_MAX, Manifest, Snapshot, StorageError, chunk_digest,
 };
 
 /// The maximum valid snapshot index. No log reaches it, and counting up from it cannot overflow.
@@ -100,7 +101,7 @@ impl SnapshotDownload {
         }
     }
 
-    /// See [`Status::saving`](crate::Status::saving).
+    /// See [`Status::saving`](crate::driver::Status::saving).
     pub(super) fn saving(&self) -> Option<TurnRequest> {
         let index = self.stored()?.position.index;
         let source = SnapshotSource::Download;

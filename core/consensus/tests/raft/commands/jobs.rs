@@ -2,9 +2,11 @@
 
 use smalti_base::testing::Adapter;
 use smalti_base::value;
-use smalti_consensus::events::EventBatch;
+use smalti_consensus::driver::{Input, Job};
+use smalti_consensus::event_log::EventBatch;
+use smalti_consensus::limits::{DiskLevel, NodeLimits};
+use smalti_consensus::storage::{Damage, StorageError};
 use smalti_consensus::testing::peer;
-use smalti_consensus::{Damage, DiskLevel, Input, Job, NodeLimits, StorageError};
 
 use super::trace::Detail;
 use super::{CommandResult, Interpreter};

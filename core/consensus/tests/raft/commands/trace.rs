@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use smalti_consensus::driver::{Event, Job, Outcome, Output, ReadError};
 use smalti_consensus::group::GroupMachine;
 use smalti_consensus::testing::{Hooks, Ledger, Packet, node_of};
-use smalti_consensus::{Event, Job, Outcome, Output, ReadError};
 
 use super::jobs::kind_of;
 use super::wires::Pattern;

@@ -1,7 +1,8 @@
 //! Commands that deliver, hold, drop and duplicate messages.
 
+use smalti_consensus::ids::Member;
+use smalti_consensus::messages::Message;
 use smalti_consensus::testing::{Packet, peer};
-use smalti_consensus::{Member, Message};
 
 use super::{CommandResult, Detail, Interpreter, Trace};
 use crate::raft::names::name;

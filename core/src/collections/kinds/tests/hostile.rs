@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use smalti_collections::{COMMAND_ITEMS_MAX, Value};
-use smalti_consensus::COMMAND_LEN_MAX;
+use smalti_consensus::entries::COMMAND_LEN_MAX;
 
 use super::operations::{
     CellOperation, MapOperation, OnceOperation, QueueItem, QueueOperation, VecOperation,

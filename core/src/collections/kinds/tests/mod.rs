@@ -29,7 +29,9 @@ use smalti_collections::{
     AnyChange, AnyKey, AnyValue, Collection, Command, Encode, Encoder, History, Operations,
     OutOfBounds, Outcome, Reply,
 };
-use smalti_consensus::{ApplyContext, ChunkReader, Index, RestoreError, Term};
+use smalti_consensus::application::ApplyContext;
+use smalti_consensus::ids::{Index, Term};
+use smalti_consensus::storage::{ChunkReader, RestoreError};
 
 use self::operations::HasOperations;
 use self::replies::reply;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use smalti_collections::MapChange;
-use smalti_consensus::{ChunkReader, Effects, Term};
+use smalti_consensus::application::Effects;
+use smalti_consensus::ids::Term;
+use smalti_consensus::storage::ChunkReader;
 
 use super::operations::MapOperation as Operation;
 use super::*;

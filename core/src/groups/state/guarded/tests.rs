@@ -4,7 +4,8 @@ use std::cell::RefCell;
 
 use bytes::BytesMut;
 use smalti_base::unique_id;
-use smalti_consensus::{Config, Generation, Term};
+use smalti_consensus::config::Config;
+use smalti_consensus::ids::{Generation, Term};
 
 use super::*;
 use crate::groups::state::adapter::Adapter;

@@ -6,10 +6,12 @@ use std::fmt;
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::Duration;
 use smalti_base::value;
-use smalti_consensus::{
-    ApplyContext, ChunkReader, Config, Effects, FrozenState, Index, OutputsBuilder,
-    ReplicatedState, Term,
+use smalti_consensus::application::{
+    ApplyContext, Effects, FrozenState, OutputsBuilder, ReplicatedState,
 };
+use smalti_consensus::config::Config;
+use smalti_consensus::ids::{Index, Term};
+use smalti_consensus::storage::ChunkReader;
 
 use super::adapter::{Adapter, state_of};
 use super::codec::{CommandCodec, output_of, push_output};

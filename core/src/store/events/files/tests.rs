@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 use smalti_base::id::Digest;
-use smalti_consensus::events::{EventEpoch, EventLineage};
-use smalti_consensus::{Effects, Index, Term};
+use smalti_consensus::application::Effects;
+use smalti_consensus::event_log::{EventEpoch, EventLineage};
+use smalti_consensus::ids::{Index, Term};
 
 use super::super::memory_disk::MemoryDisk;
 use super::*;

@@ -12,7 +12,10 @@ use self::world::{
 };
 use super::sources::{FetchTarget, Sources};
 use super::{CatchUp, CatchUpOutput, Gap};
-use crate::{Config, Entry, Index, Message, Payload, Term};
+use crate::config::Config;
+use crate::entries::{Entry, Payload};
+use crate::ids::{Index, Term};
+use crate::messages::Message;
 
 const LIMIT: Duration = Duration::from_secs(600);
 

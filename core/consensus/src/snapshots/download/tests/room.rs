@@ -6,8 +6,10 @@ use proptest::prelude::*;
 use super::super::sources::Sources;
 use super::super::transfer::SnapshotDownload;
 use super::world::{at, config, generation, member, peer, snapshot};
+use crate::ids::Index;
+use crate::limits::{DiskLevel, DiskLimits};
 use crate::snapshots::room::DownloadRoom;
-use crate::{DiskLevel, DiskLimits, Index, Manifest, chunk_digest};
+use crate::storage::{Manifest, chunk_digest};
 
 /// Returns the limits that the store reports, which it rounds down.
 fn measure(free: u64, reserve: u64, headroom: u64) -> DiskLimits {

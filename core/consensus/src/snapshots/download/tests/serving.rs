@@ -3,10 +3,12 @@ use std::sync::Arc;
 use smalti_base::time::Instant;
 
 use super::world::{SimSource, at, committed_log, config, entry, peer, snapshot};
+use crate::entries::Entry;
+use crate::ids::Index;
+use crate::messages::Message;
 use crate::snapshots::cache::SnapshotCache;
 use crate::snapshots::fetch;
 use crate::snapshots::serve::LogView;
-use crate::{Entry, Index, Message};
 
 fn cache() -> SnapshotCache {
     SnapshotCache::new(&config())
@@ -65,7 +67,7 @@ fn only_committed_entries_are_served() {
 #[cfg(feature = "testing")]
 #[test]
 fn mutant_serves_uncommitted_entries() {
-    let config = crate::Config {
+    let config = crate::config::Config {
         mutant: Some(smalti_base::Mutant::UncommittedServed),
         ..config()
     };
@@ -104,7 +106,7 @@ fn a_reply_is_limited_in_entries_and_bytes() {
         };
     let small: Vec<Entry> = (1..=2_000)
         .map(|index| Entry {
-            payload: crate::Payload::Blank,
+            payload: crate::entries::Payload::Blank,
             ..entry(index)
         })
         .collect();
@@ -115,10 +117,10 @@ fn a_reply_is_limited_in_entries_and_bytes() {
     assert!(count < 512);
     assert!((256 << 10..260 << 10).contains(&bytes), "{bytes}");
     // One entry is always served, regardless of its size.
-    let mut builder = crate::CommandsBuilder::default();
+    let mut builder = crate::entries::CommandsBuilder::default();
     builder.push(&vec![0; 1 << 20]);
     let mut long = entry(3);
-    if let crate::Payload::Commands(batch) = &mut long.payload {
+    if let crate::entries::Payload::Commands(batch) = &mut long.payload {
         batch.commands = builder.take();
     }
     let log = std::rc::Rc::new(vec![entry(1), entry(2), long, entry(4)]);

@@ -6,10 +6,11 @@ use smalti_base::time::Duration;
 
 use super::LIMIT;
 use super::world::{CatchUpSim, Faults, Lie, SimSource, at, committed_log, millis, peer, snapshot};
-use crate::CHUNK_LEN_MAX;
-use crate::CHUNKS_MAX;
+use crate::config::Config;
+use crate::ids::{Generation, Index};
+use crate::messages::Message;
 use crate::snapshots::cache::SnapshotCache;
-use crate::{Config, Generation, Index, Message, chunk_digest};
+use crate::storage::{CHUNK_LEN_MAX, CHUNKS_MAX, chunk_digest};
 
 const CHUNKS: u32 = 24;
 

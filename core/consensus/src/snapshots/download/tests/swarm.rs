@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::world::{CatchUpSim, Faults, SimSource, at, committed_log, snapshot};
 use super::{LIES, LIMIT};
-use crate::Message;
+use crate::messages::Message;
 
 const SEEDS: u64 = 400;
 

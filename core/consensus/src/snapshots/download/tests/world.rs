@@ -13,13 +13,17 @@ use smalti_base::testing::{Adapter, Network, Packet};
 use smalti_base::time::{Duration, Instant};
 
 use super::super::ranges::RANGES_MAX;
+use crate::config::Config;
+use crate::entries::{
+    Batch, CommandsBuilder, Configuration, Entry, Genesis, Payload, Rules, SessionId,
+};
+use crate::ids::{Generation, Index, Member, Position, Sequence, Term};
+use crate::messages::Message;
 use crate::snapshots::cache::SnapshotCache;
 use crate::snapshots::serve::LogView;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, fetch};
-use crate::{
-    Batch, Chunk, ChunkHandle, CommandsBuilder, Config, Configuration, DownloadPart, Entry,
-    Generation, Genesis, Index, Manifest, Member, Message, Payload, Position, Rules, Sequence,
-    SessionId, Snapshot, StorageError, Term, chunk_digest,
+use crate::storage::{
+    Chunk, ChunkHandle, DownloadPart, Manifest, Snapshot, StorageError, chunk_digest,
 };
 
 /// The node of the member that catches up. The node of a source is its number.
@@ -61,7 +65,7 @@ pub(crate) const fn member(number: u8) -> Member {
 
 fn genesis() -> Genesis {
     Genesis {
-        retention: crate::Retention::default(),
+        retention: crate::entries::Retention::default(),
         rules: Rules::default(),
         group: GroupId::named("catch-up"),
         nonce: [7; 32],
@@ -88,7 +92,7 @@ pub(crate) fn entry(index: u64) -> Entry {
                 session: SessionId(Index(2)),
                 first: Sequence(index),
                 acked_through: Sequence(0),
-                time: crate::LogTime::default(),
+                time: crate::ids::LogTime::default(),
                 commands: commands.take(),
             })
         }

@@ -1,0 +1,20 @@
+//! The interface to the state that a group replicates.
+//!
+//! The application implements [`ReplicatedState`]. While it applies commands, it records their
+//! [`Outputs`], and uses an [`ApplyContext`] to read the time, set timers and emit events.
+//! [`Effects`] holds the replicated state behind that context.
+
+mod apply_context;
+mod effects;
+mod outputs;
+mod replicated_state;
+mod version_limit;
+
+pub use self::apply_context::ApplyContext;
+pub use self::effects::{Effects, EventCheckpoint, emitted_events};
+pub(crate) use self::effects::{EffectsState, StoredEffects};
+pub use self::outputs::{Outputs, OutputsBuilder};
+pub use self::replicated_state::{
+    ChunkStream, FrozenState, ReplicatedState, StateRefusal, TestDecoder,
+};
+pub use self::version_limit::{MemberVersion, VersionLimit};
