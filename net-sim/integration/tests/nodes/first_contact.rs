@@ -10,6 +10,7 @@ use smalti_core::Backend;
 use smalti_core::NetworkBuilder;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::discovery::{BootstrapPeer, PeerAddr};
+use smalti_core::groups::GroupKey;
 use smalti_sim::{Simulation, sleep};
 
 use crate::log::warnings;
@@ -105,7 +106,8 @@ struct ClientReport {
 
 /// Connects a client to a server whose network and map both use [`SECRET`].
 fn connect_client(network_secret: &'static str, map_secret: &'static str) -> ClientReport {
-    let config = |secret: &str| CollectionConfig::default().with_secret(secret.into());
+    let config =
+        |secret: &str| CollectionConfig::default().with_secret(GroupKey::from_secret(secret));
     let server = move |network| async move {
         let map = Map::<u8, u8>::builder(&network, "map").with_config(config(SECRET));
         let _map = map.online_writer().await?;
@@ -113,7 +115,7 @@ fn connect_client(network_secret: &'static str, map_secret: &'static str) -> Cli
     };
     let configure = move |builder: NetworkBuilder| {
         let peers = ["192.168.200.200:1", "unknown.example:1"];
-        let peers = peers.map(|peer| peer.parse::<BootstrapPeer>().unwrap());
+        let peers = peers.map(|peer| peer.parse::<BootstrapPeer>().expect("a valid address"));
         let builder = builder.with_network_secret(network_secret);
         peers
             .into_iter()
