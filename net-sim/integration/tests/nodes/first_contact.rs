@@ -115,7 +115,7 @@ fn connect_client(network_secret: &'static str, map_secret: &'static str) -> Cli
     };
     let configure = move |builder: NetworkBuilder| {
         let peers = ["192.168.200.200:1", "unknown.example:1"];
-        let peers = peers.map(|peer| peer.parse::<BootstrapPeer>().unwrap());
+        let peers = peers.map(|peer| peer.parse::<BootstrapPeer>().expect("a valid address"));
         let builder = builder.with_network_secret(network_secret);
         peers
             .into_iter()
