@@ -135,7 +135,14 @@ fn connect_client(network_secret: &'static str, map_secret: &'static str) -> Cli
     let simulation = Simulation::new(1)
         .without_tokio_timers()
         .duration(Duration::from_secs(120))
-        .service_with("server", |it| it.with_network_secret(SECRET), server)
+        .service_with(
+            "server",
+            |it| {
+                it.with_network_secret(SECRET)
+                    .with_bootstrap_wait(Duration::ZERO)
+            },
+            server,
+        )
         .host_with("client", configure, client);
     ClientReport {
         warnings: warnings(|| drop(simulation.run().expect("the client finishes"))),
@@ -171,7 +178,7 @@ fn a_client_with_a_wrong_group_secret_names_it() {
         assert!(text.contains("name, kind and group secret"), "{text}");
     }
     let ClientReport { error, warnings } = connect_client(SECRET, SECRET);
-    assert_eq!(error, None);
+    assert_eq!(error, None, "{warnings}");
     assert!(!warnings.contains("found"), "{warnings}");
 }
 
