@@ -95,7 +95,7 @@ impl Options {
         let encoded = self.megabytes;
         let copies = 1 + u64::from(self.has_structs);
         let state = copies * (encoded + self.keys() * 150 / 1_000_000);
-        150 + 2 * CACHE_MB + 2 * state + 2 * encoded
+        150 + 2 * CACHE_MB + 3 * state + 2 * encoded
     }
 }
 
