@@ -56,14 +56,17 @@ impl BootstrapErrors {
 impl DialledPeer {
     fn describe(&self) -> String {
         let peer = &self.peer;
-        let Some(error) = &self.error else {
-            return format!("{peer}: no connection has failed yet");
+        let error = match &self.error {
+            None if peer.has_address() => return format!("{peer}: no connection has failed yet"),
+            // A dial waits while mDNS or the DHT searches for an address.
+            None | Some(LinkError::Dial(DialError::NoAddress { .. })) => {
+                let advice = "use ID@HOST:PORT or enable the DHT";
+                return format!("{peer}: unresolved (no address is known, so {advice})");
+            }
+            Some(error) => error,
         };
         match error {
             LinkError::LocalPeer => format!("{peer}: {error}"),
-            LinkError::Dial(DialError::NoAddress { .. }) => format!(
-                "{peer}: unresolved (no address is known, so use ID@HOST:PORT or enable the DHT)"
-            ),
             LinkError::Dial(DialError::Unresolved { .. }) => {
                 format!("{peer}: unresolved ({error})")
             }

@@ -55,7 +55,7 @@ fn bootstrap_id_without_address_is_looked_up_and_a_failure_is_logged() {
             Ok(())
         });
         let log = warnings(|| drop(simulation.run().unwrap()));
-        assert_eq!(log.contains("have no address"), !is_running, "{log}");
+        assert_eq!(log.contains("no address is known"), !is_running, "{log}");
     }
 }
 
