@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::driver::Input;
 
 use super::registry::Groups;
 use crate::discovery::cli::lasting_peers;
 use crate::groups::status::health::{ReadinessScope, Unavailable};
 use crate::groups::status::metrics::GroupMetrics;
-use crate::groups::worker::inbox::Event;
+use crate::groups::supervisor::Input;
 use crate::store::Store;
 
 /// The uptime after which a node's startup ends even if its application has opened no group.
@@ -155,15 +154,15 @@ impl Groups {
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
     fn abandon_unused_groups(&self) {
         let existing = LazyCell::new(|| self.members_by_group(&self.0.discovery.catalog()));
-        let supervisor = &self.supervision().supervisor;
-        for (group, joined) in &*self.members() {
-            if !supervisor.is_open(group)
-                && joined.status.get().generation.is_none()
-                && !existing.contains_key(group)
-            {
-                // Sending fails only if the member has ended.
-                let _ = joined.events.send(Event::Input(Input::Abandon));
-            }
+        let forming: Vec<GroupId> = {
+            let members = self.members();
+            let forming = members
+                .iter()
+                .filter(|(_, it)| it.status.borrow().generation.is_none());
+            forming.map(|(group, _)| *group).collect()
+        };
+        for group in forming.into_iter().filter(|it| !existing.contains_key(it)) {
+            self.supervise(group, Input::Unavailable);
         }
     }
 }

@@ -103,6 +103,8 @@ pub(super) enum Input {
     Closing(ClaimId),
     /// The request was cancelled or has failed, or its handle was dropped.
     Released(ClaimId),
+    /// No peer has the group, so a member without a handle and without data has nothing to join.
+    Unavailable,
     /// The member of the last [`Decision::Start`] is running.
     Started,
     /// The member's current status.
@@ -184,6 +186,8 @@ pub(super) enum Output {
     Restart,
     /// Stop the member without notifying any peer, because its copy will be erased.
     Discard,
+    /// Stop the member, and erase its files unless it has joined a generation in the meantime.
+    Abandon,
     /// Remove the record of the failed member.
     ClearFailure,
     /// The group has no member, so a host or the store may want to request one.
@@ -246,6 +250,15 @@ impl Member {
             self.settings.contents.is_none() || self.copy == CopyState::Empty;
         (is_durable && has_nothing_to_share && self.usage().is_standby)
             || mutant!(self.settings.config, UsedMemberRestarted)
+    }
+
+    /// Returns whether the application has a handle that it is not closing.
+    fn is_open(&self) -> bool {
+        self.handles.keys().any(|id| !self.closing.contains(id))
+    }
+
+    fn is_abandonable(&self) -> bool {
+        self.phase == Phase::Running && self.copy == CopyState::Empty && !self.is_open()
     }
 
     /// Returns whether the member is running, and has data on the disk.
@@ -331,12 +344,17 @@ impl MemberSupervisor {
                     preference.is_some_and(|it| it != LeadershipPreference::Observer);
             }
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
+            // Safety: a later request must wait, because it would share a member that is ending.
+            (Input::Unavailable, Some(member)) if member.is_abandonable() => {
+                member.phase = Phase::Stopping;
+                self.outputs.push_back((group, Output::Abandon));
+            }
             (Input::Started, Some(member)) => member.phase = Phase::Running,
             (Input::Status(copy), Some(member)) => member.copy = copy,
             (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
                 member.phase = Phase::Stopping;
             }
-            (Input::Stopping, Some(_)) => {}
+            (Input::Stopping | Input::Unavailable, Some(_)) => {}
         }
         self.reconcile(group);
     }
@@ -390,8 +408,7 @@ impl MemberSupervisor {
 
     /// Returns whether the application has a handle of the group's member.
     pub(super) fn is_open(&self, group: &GroupId) -> bool {
-        let is_open = |it: &Member| it.handles.keys().any(|id| !it.closing.contains(id));
-        self.members.get(group).is_some_and(is_open)
+        self.members.get(group).is_some_and(Member::is_open)
     }
 
     pub(super) fn is_hosted(&self, group: &GroupId) -> bool {

@@ -29,13 +29,15 @@ enum Op {
     Leave,
     Forget,
     LoseQuorum,
+    /// The node finds that no peer has the group.
+    Review,
     /// The member ends by itself.
     Fail,
     Delete,
     ShutDown,
 }
 
-const OPERATIONS: [Op; 13] = [
+const OPERATIONS: [Op; 14] = [
     Op::Writer,
     Op::Reader,
     Op::Stranger,
@@ -46,6 +48,7 @@ const OPERATIONS: [Op; 13] = [
     Op::Leave,
     Op::Forget,
     Op::LoseQuorum,
+    Op::Review,
     Op::Fail,
     Op::Delete,
     Op::ShutDown,
@@ -178,6 +181,12 @@ impl Node {
                     assert!(process.is_started, "a starting member cannot stop");
                     let is_stranded = process.copy == CopyState::Stranded;
                     assert!(is_stranded, "an available copy is erased");
+                    process.ending.get_or_insert(Ending::Stopped);
+                }
+                Output::Abandon => {
+                    assert!(!self.has_handle(), "an open member is abandoned");
+                    let process = self.process.as_mut().expect("a member exists");
+                    assert!(process.is_started && process.copy == CopyState::Empty);
                     process.ending.get_or_insert(Ending::Stopped);
                 }
                 Output::ShutDown | Output::Restart => {
@@ -322,6 +331,7 @@ impl Node {
                 self.operations[index].1 = Progress::Waiting;
                 self.input(Input::Forget(id), config);
             }
+            (Progress::New, Op::Review) => self.input(Input::Unavailable, config),
             (Progress::New, Op::LoseQuorum) => self.report(CopyState::Stranded, config),
             (Progress::New, Op::Fail | Op::Delete) => {
                 self.process.as_mut().unwrap().ending = Some(match operation {
