@@ -1,6 +1,5 @@
 //! The readiness of a node, and the redundancy of its groups.
 
-use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,10 +8,12 @@ use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
 
 use super::registry::Groups;
+use super::supervision::Claim;
 use crate::discovery::cli::lasting_peers;
 use crate::groups::status::health::{ReadinessScope, Unavailable};
 use crate::groups::status::metrics::GroupMetrics;
-use crate::groups::supervisor::Input;
+use crate::groups::supervisor::{Decision, Input};
+use crate::groups::worker::inbox::Event;
 use crate::store::Store;
 
 /// The uptime after which a node's startup ends even if its application has opened no group.
@@ -135,7 +136,7 @@ impl Groups {
         let mut leaderless = Streaks::default();
         loop {
             self.sleep(REVIEW_INTERVAL, "review groups").await;
-            self.abandon_unused_groups();
+            self.abandon_unused_groups().await;
             let groups = self.metrics();
             for group in under_replicated.update(&groups, |it| it.is_under_replicated) {
                 let replicas = group.status.replicas;
@@ -152,17 +153,23 @@ impl Groups {
     }
 
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
-    fn abandon_unused_groups(&self) {
-        let existing = LazyCell::new(|| self.members_by_group(&self.0.discovery.catalog()));
-        let forming: Vec<GroupId> = {
+    async fn abandon_unused_groups(&self) {
+        let mut forming: Vec<GroupId> = {
             let members = self.members();
             let forming = members
                 .iter()
                 .filter(|(_, it)| it.status.borrow().generation.is_none());
             forming.map(|(group, _)| *group).collect()
         };
-        for group in forming.into_iter().filter(|it| !existing.contains_key(it)) {
-            self.supervise(group, Input::Unavailable);
+        if !forming.is_empty() {
+            let existing = self.members_by_group(&self.0.discovery.catalog());
+            forming.retain(|group| !existing.contains_key(group));
+        }
+        for group in forming {
+            let claim = Claim::new(self, group);
+            if let (Decision::Share, Some(member)) = claim.submit(Input::Abandon).await {
+                member.send_event(Event::Abandon(Box::new(claim)));
+            }
         }
     }
 }

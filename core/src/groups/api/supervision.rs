@@ -172,13 +172,6 @@ impl Groups {
                 Output::ShutDown => Event::ShutDown,
                 Output::Discard => Event::Discard,
                 Output::Restart => Event::Input(smalti_consensus::driver::Input::Restart),
-                Output::Abandon => {
-                    let abandon = Event::Input(smalti_consensus::driver::Input::Abandon);
-                    self.send_event(group, abandon);
-                    // The member ignores that input if it has just joined, but requests wait for
-                    // its end. The store then resumes it.
-                    Event::Input(smalti_consensus::driver::Input::Restart)
-                }
             };
             self.send_event(group, event);
         }

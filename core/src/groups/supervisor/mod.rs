@@ -103,8 +103,9 @@ pub(super) enum Input {
     Closing(ClaimId),
     /// The request was cancelled or has failed, or its handle was dropped.
     Released(ClaimId),
-    /// No peer has the group, so a member without a handle and without data has nothing to join.
-    Unavailable,
+    /// Requests the member if it has neither a handle nor data, in order to end it. Further requests
+    /// for a member wait for the release of the claim.
+    Abandon(ClaimId),
     /// The member of the last [`Decision::Start`] is running.
     Started,
     /// The member's current status.
@@ -144,7 +145,7 @@ pub(super) enum Decision {
     Start(Option<LeadershipPreference>, Retention, Usage),
     /// The requester uses the running member.
     Share,
-    /// The request to leave or to forget has found no member that it would affect.
+    /// The request to leave, abandon or forget has found no member that it would affect.
     Absent,
     /// The requester erases the node's copy. No member starts until the claim is released.
     Erase,
@@ -186,8 +187,6 @@ pub(super) enum Output {
     Restart,
     /// Stop the member without notifying any peer, because its copy will be erased.
     Discard,
-    /// Stop the member, and erase its files unless it has joined a generation in the meantime.
-    Abandon,
     /// Remove the record of the failed member.
     ClearFailure,
     /// The group has no member, so a host or the store may want to request one.
@@ -331,6 +330,12 @@ impl MemberSupervisor {
                 self.answer(group, id, Decision::Share);
             }
             (Input::Leave(id), _) => self.enqueue(group, QueuedRequest::Leave(id)),
+            // Safety: a later request must wait, because it would share a member that is ending.
+            (Input::Abandon(id), Some(member)) if member.is_abandonable() => {
+                member.closing.insert(id);
+                self.answer(group, id, Decision::Share);
+            }
+            (Input::Abandon(id), _) => self.answer(group, id, Decision::Absent),
             (Input::Forget(id), _) => self.enqueue(group, QueuedRequest::Forget(id)),
             (Input::Released(id), _) => self.release(group, id),
             (Input::Ended(ending), _) => self.end(group, ending),
@@ -344,17 +349,12 @@ impl MemberSupervisor {
                     preference.is_some_and(|it| it != LeadershipPreference::Observer);
             }
             (Input::Closing(id), Some(member)) => _ = member.closing.insert(id),
-            // Safety: a later request must wait, because it would share a member that is ending.
-            (Input::Unavailable, Some(member)) if member.is_abandonable() => {
-                member.phase = Phase::Stopping;
-                self.outputs.push_back((group, Output::Abandon));
-            }
             (Input::Started, Some(member)) => member.phase = Phase::Running,
             (Input::Status(copy), Some(member)) => member.copy = copy,
             (Input::Stopping, Some(member)) if member.phase == Phase::Running => {
                 member.phase = Phase::Stopping;
             }
-            (Input::Stopping | Input::Unavailable, Some(_)) => {}
+            (Input::Stopping, Some(_)) => {}
         }
         self.reconcile(group);
     }

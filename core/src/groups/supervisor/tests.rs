@@ -183,12 +183,6 @@ impl Node {
                     assert!(is_stranded, "an available copy is erased");
                     process.ending.get_or_insert(Ending::Stopped);
                 }
-                Output::Abandon => {
-                    assert!(!self.has_handle(), "an open member is abandoned");
-                    let process = self.process.as_mut().expect("a member exists");
-                    assert!(process.is_started && process.copy == CopyState::Empty);
-                    process.ending.get_or_insert(Ending::Stopped);
-                }
                 Output::ShutDown | Output::Restart => {
                     let process = self.process.expect("a member exists");
                     let is_used =
@@ -232,7 +226,19 @@ impl Node {
                     copy: CopyState::Empty,
                 });
             }
+            Decision::Share if operation == Op::Review => {
+                assert!(!self.has_handle(), "an open member is abandoned");
+                assert!(self.process.is_some_and(|it| it.copy == CopyState::Empty));
+            }
+            Decision::Absent if operation == Op::Review => {
+                self.operations[index].1 = Progress::Done;
+            }
             Decision::Share => {
+                let is_abandoned = self.operations.contains(&(Op::Review, Progress::Holding));
+                assert!(
+                    !is_abandoned || operation == Op::Leave,
+                    "an ending member is shared"
+                );
                 let process = self.process.expect("a member exists");
                 assert!(process.is_started && process.ending.is_none());
                 let contents = |it| settings(it, &Config::default()).contents;
@@ -331,7 +337,10 @@ impl Node {
                 self.operations[index].1 = Progress::Waiting;
                 self.input(Input::Forget(id), config);
             }
-            (Progress::New, Op::Review) => self.input(Input::Unavailable, config),
+            (Progress::New, Op::Review) => {
+                self.operations[index].1 = Progress::Waiting;
+                self.input(Input::Abandon(id), config);
+            }
             (Progress::New, Op::LoseQuorum) => self.report(CopyState::Stranded, config),
             (Progress::New, Op::Fail | Op::Delete) => {
                 self.process.as_mut().unwrap().ending = Some(match operation {
@@ -400,8 +409,10 @@ impl Node {
     /// Checks the state that the node reaches without further requests.
     fn check_settled(mut self, config: &Config) {
         let is_temporary = |(operation, progress): &(Op, Progress)| {
-            matches!(operation, Op::HandleLeave | Op::Leave | Op::Forget)
-                && *progress == Progress::Holding
+            matches!(
+                operation,
+                Op::HandleLeave | Op::Leave | Op::Forget | Op::Review
+            ) && *progress == Progress::Holding
         };
         loop {
             if let Some(index) = self.operations.iter().position(is_temporary) {

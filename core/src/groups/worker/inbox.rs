@@ -64,6 +64,8 @@ pub(in crate::groups) enum Event {
     TransferLeadership(Option<PeerId>, TransferReply),
     /// The node leaves the group permanently.
     Leave(LeaveRequest),
+    /// Ends a member that has no data. The value makes a new join wait for the outcome.
+    Abandon(Box<dyn Send>),
     /// Deletes the group, if a quorum commits the deletion within this time.
     Delete(Duration),
     /// The handles or the hosts of the member have changed.

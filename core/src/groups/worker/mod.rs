@@ -159,6 +159,8 @@ pub(super) struct GroupWorker {
     events: Vec<GroupEvent>,
     /// The callers of `leave`, which are notified if the request is refused.
     leavers: Vec<LeaveRequest>,
+    /// The value of the [`Event::Abandon`] that has stopped the member.
+    abandonment: Option<Box<dyn Send>>,
     stopped: Option<Stopped>,
     has_ended: bool,
     /// Whether the member has received [`Event::Discard`].
@@ -200,6 +202,7 @@ impl GroupWorker {
             written: WriteId::default(),
             events: Vec::new(),
             leavers: Vec::new(),
+            abandonment: None,
             stopped: None,
             has_ended: false,
             is_discarded: false,
@@ -418,6 +421,14 @@ impl GroupWorker {
                     return;
                 }
                 Input::TransferLeadership(target)
+            }
+            Event::Abandon(pending) => {
+                // The member continues if it has just joined a generation.
+                self.parts.machine.handle(now, Input::Abandon);
+                if self.parts.machine.status().role == consensus::driver::Role::Stopped {
+                    self.abandonment.get_or_insert(pending);
+                }
+                return;
             }
             Event::Leave(request) => {
                 self.leavers.push(request);
