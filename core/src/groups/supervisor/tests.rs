@@ -206,7 +206,8 @@ impl Node {
     fn answered(&mut self, index: usize, decision: &Decision) {
         let (operation, progress) = self.operations[index];
         assert_eq!(progress, Progress::Waiting, "an answer is not awaited");
-        let is_granted = !matches!(decision, Decision::Refuse(_));
+        let is_idle_review = operation == Op::Review && *decision == Decision::Absent;
+        let is_granted = !matches!(decision, Decision::Refuse(_)) && !is_idle_review;
         assert!(!(is_granted && self.is_erasing()), "a copy is being erased");
         self.operations[index].1 = Progress::Holding;
         if is_granted {
