@@ -103,8 +103,8 @@ pub(super) enum Input {
     Closing(ClaimId),
     /// The request was cancelled or has failed, or its handle was dropped.
     Released(ClaimId),
-    /// Requests the member if it has neither a handle nor data, in order to end it. Further requests
-    /// for a member wait for the release of the claim.
+    /// Requests the member if it has neither a handle nor data, in order to end it. Further
+    /// requests for a member wait for the release of the claim.
     Abandon(ClaimId),
     /// The member of the last [`Decision::Start`] is running.
     Started,

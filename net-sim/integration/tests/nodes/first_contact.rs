@@ -98,7 +98,7 @@ fn a_node_warns_once_if_it_looks_for_peers_and_finds_none() {
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 const OTHER_SECRET: &str = "fedcba9876543210fedcba9876543210fedcba9876543210fedcba9876543210";
 
-/// What a client has reported after its attempt to open a map.
+/// The error and the warnings of a client that has tried to open a map.
 struct ClientReport {
     error: Option<String>,
     warnings: String,
