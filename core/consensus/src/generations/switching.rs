@@ -105,7 +105,9 @@ impl GenerationSwitch {
                 have: Index::ZERO,
                 target: Index(1),
                 is_canonical,
-                buffer_len: download_buffer_len(ctx),
+                // Liveness: a member that has left its generation cannot download a chunk again, so
+                // it must not depend on reading one from its disk.
+                buffer_len: download_buffer_len(ctx).map(|_| u64::MAX),
             };
             let sources = [(source, gap.target)];
             let download =

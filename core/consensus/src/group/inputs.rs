@@ -510,7 +510,7 @@ impl GroupMachine {
                 let Stage::Replacing(replacement) = &mut self.stage else {
                     unreachable!("a replacement ends only after its job");
                 };
-                if let Some(end) = replacement.stage_finished(now, node, work.into_outcome())? {
+                if let Some(end) = replacement.stage_finished(node, work.into_outcome())? {
                     self.finish_reset(end);
                 }
             }

@@ -130,6 +130,13 @@ pub(crate) struct Origin([u8; ORIGIN_LEN]);
 const ORIGIN_LEN: usize = 8;
 
 impl Generation {
+    /// Returns whether both generations descend from the same creation of the group. Otherwise, the
+    /// group was created again, and neither generation continues the state of the other.
+    #[must_use]
+    pub fn shares_origin(self, other: Self) -> bool {
+        self.origin() == other.origin()
+    }
+
     pub(crate) fn origin(self) -> Origin {
         let bytes = self.0.as_bytes().last_chunk();
         Origin(*bytes.expect("a digest is longer than an origin"))

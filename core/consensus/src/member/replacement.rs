@@ -13,7 +13,8 @@
 //! The node must not vote or acknowledge entries in a generation that it has decided to leave,
 //! because the decision depends on its log and its promises at that time. A [`Replacement`]
 //! therefore takes the member, and never lets its Raft state change. The node drops the messages of
-//! its peers in the meantime, which retry them.
+//! its peers in the meantime, which retry them. It cannot download anything either, so the new
+//! snapshot is entirely in memory.
 
 use std::sync::Arc;
 
@@ -31,11 +32,9 @@ use crate::ids::{Index, Term, Version};
 use crate::limits::TurnRequest;
 use crate::node::LocalNode;
 use crate::raft::{Log, Raft};
-use crate::replica::{
-    Capture, FinishedWork, RESTORE_PAUSE, RecoveryStart, Replica, StateOutcome, StateWork,
-};
+use crate::replica::{Capture, FinishedWork, RecoveryStart, Replica, StateOutcome, StateWork};
 use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
-use crate::storage::{InstallError, Snapshot, StorageError};
+use crate::storage::Snapshot;
 
 /// The state that replaces the member's.
 pub(crate) enum Goal {
@@ -86,8 +85,6 @@ pub(crate) struct Replacement {
     stage: ReplacementStage,
     /// The captured state, if the application must be told about it.
     captured: Option<Vec<Bytes>>,
-    /// The time at which a restore is repeated after a read error.
-    retry_at: Option<Instant>,
 }
 
 impl Replacement {
@@ -101,7 +98,6 @@ impl Replacement {
             goal,
             stage: ReplacementStage::Waiting,
             captured: None,
-            retry_at: None,
         }
     }
 
@@ -126,9 +122,9 @@ impl Replacement {
         }
     }
 
-    /// Returns when a failed restore is repeated.
-    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.retry_at.or(self.former.applier.poll_timeout())
+    /// Returns when a failed restore of the former member's snapshot is repeated.
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.former.applier.poll_timeout()
     }
 
     /// Lends the state to the next job, if no job holds it. Returns whether it did.
@@ -140,11 +136,7 @@ impl Replacement {
         if self.former.applier.start_restore(now, ctx) {
             return Ok(true);
         }
-        // The node has left the members from which it could download that snapshot again.
-        if let Some(damage) = self.former.applier.damage() {
-            return Err(StopReason::Storage(damage.clone()));
-        }
-        if !matches!(self.stage, ReplacementStage::Waiting) || !self.former.applier.has_state() {
+        if !matches!(self.stage, ReplacementStage::Waiting) || !self.former.applier.can_leave() {
             return Ok(false);
         }
         let work = self.first_work(ctx)?;
@@ -156,17 +148,22 @@ impl Replacement {
 
     fn first_work(&self, ctx: &Context) -> Result<StateWork, StopReason> {
         let is_durable = ctx.disk.is_persistent();
+        let damage = self.former.applier.damage();
         let (reports_state, applies_rest, backs_up) = match &self.goal {
             Goal::Reset(initial) => return Ok(StateWork::Reset(initial.clone())),
             Goal::Rejoin(snapshot) => return Ok(StateWork::Restore(snapshot.clone())),
             // A recovery includes the entries above the commit index, because they may have been
             // acknowledged.
-            Goal::Recover(_) => (false, true, false),
+            Goal::Recover(_) => match damage {
+                // Safety: the new generation would lack the writes of the corrupt snapshot.
+                Some(damage) => return Err(StopReason::Storage(damage.clone())),
+                None => (false, true, false),
+            },
             // So does a backup. A member that has restarted and has no leader does not know which
-            // of its entries are committed.
+            // of its entries are committed. The entries after a corrupt snapshot cannot be applied.
             Goal::Switch(switch) => (
                 !(switch.ancestor).is_some_and(|ancestor| self.is_included_in(ctx, &ancestor)),
-                is_durable && !mutant!(ctx.config, BackupLacksUnappliedEntries),
+                is_durable && damage.is_none() && !mutant!(ctx.config, BackupLacksUnappliedEntries),
                 is_durable,
             ),
         };
@@ -211,7 +208,6 @@ impl Replacement {
     /// state includes entries that are not committed.
     pub(crate) fn stage_finished(
         &mut self,
-        now: Instant,
         node: &mut LocalNode,
         FinishedWork {
             mut replica,
@@ -240,15 +236,6 @@ impl Replacement {
             }
             StateOutcome::Captured { .. } => {
                 failure("the local state cannot be backed up before another generation replaces it")
-            }
-            StateOutcome::Restored(
-                _,
-                Err(InstallError::Storage(error @ StorageError::Disk { .. })),
-            ) => {
-                node.ctx.event(Event::RestoreFailed(error));
-                self.retry_at = Some(now + RESTORE_PAUSE);
-                self.stage = ReplacementStage::BackUp(replica);
-                return Ok(None);
             }
             StateOutcome::Restored(snapshot, result) => {
                 result.map(|()| snapshot).map_err(StopReason::from)
@@ -285,16 +272,12 @@ impl Replacement {
         now: Instant,
         node: &mut LocalNode,
     ) -> Option<(Box<GroupMember>, Result<(), StopReason>)> {
-        self.retry_at.take_if(|at| *at <= now);
         match std::mem::replace(&mut self.stage, ReplacementStage::Running) {
-            ReplacementStage::BackUp(replica)
-                if node.ctx.has_backups() && self.retry_at.is_none() =>
-            {
+            ReplacementStage::BackUp(replica) if node.ctx.has_backups() => {
                 let work = match &self.goal {
                     Goal::Switch(switch) => StateWork::Restore(switch.downloaded.snapshot.clone()),
                     Goal::Recover(start) => StateWork::Recover(start.clone()),
-                    Goal::Rejoin(snapshot) => StateWork::Restore(snapshot.clone()),
-                    Goal::Reset(_) => unreachable!("a reset captures no state"),
+                    Goal::Rejoin(_) | Goal::Reset(_) => unreachable!("the goal captures no state"),
                 };
                 let job = work.into_job(replica, false);
                 node.ctx.start_job(JobPurpose::ReplaceState, job);

@@ -386,6 +386,7 @@ impl GroupMember {
                     && self.wants_install(node, position.index)
                     && (can_store(&node.ctx, &it.snapshot)
                         || (position.index > self.raft.commit()
+                            && it.snapshot.chunks.iter().all(|it| it.in_memory().is_some())
                             && self.download_room(&node.ctx).fits_after_erasure(len)))
             }
             PendingSnapshot::Switch(it) => {
@@ -424,9 +425,7 @@ impl GroupMember {
                         .hold(PendingSnapshot::Install(downloaded, synced));
                 }
             }
-            PendingSnapshot::Switch(switch)
-                if has_events && (self.applier.has_state() || self.applier.damage().is_some()) =>
-            {
+            PendingSnapshot::Switch(switch) if has_events && self.applier.can_leave() => {
                 return Err(Exit::Replace(Goal::Switch(switch)));
             }
             PendingSnapshot::Switch(_) => self.downloads.hold(pending),

@@ -33,7 +33,7 @@ const BACKLOG_MAX: u64 = 128 << 20;
 const JOB_BYTES: u64 = 8 << 20;
 
 /// The pause before a snapshot is restored again after a read error.
-pub(crate) const RESTORE_PAUSE: Duration = Duration::from_secs(1);
+const RESTORE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The reason why an installed snapshot is not being restored.
 enum RestoreDelay {
@@ -111,6 +111,11 @@ impl Applier {
     /// Returns whether no job holds the state, and no installed snapshot is newer than the state.
     pub(crate) const fn has_state(&self) -> bool {
         !self.replica.is_lent() && self.unrestored.is_none()
+    }
+
+    /// Returns whether no job holds the state, and no restore can make it newer.
+    pub(crate) const fn can_leave(&self) -> bool {
+        self.has_state() || (!self.replica.is_lent() && self.damage().is_some())
     }
 
     pub(crate) fn applied(&self) -> AppliedLog<'_> {

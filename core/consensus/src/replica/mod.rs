@@ -21,7 +21,7 @@ mod restoring;
 mod sessions;
 mod snapshot;
 
-pub(crate) use self::applier::{AppliedLog, Applier, RESTORE_PAUSE};
+pub(crate) use self::applier::{AppliedLog, Applier};
 pub use self::apply::Applied;
 #[cfg(test)]
 pub(crate) use self::apply::testing;

@@ -134,7 +134,7 @@ scripts! {
         a_restore_reports_its_calls_before_the_member_stops
         a_switch_waits_for_its_backup
         each_stored_snapshot_waits_for_its_turn_and_for_space
-        a_switch_repeats_a_restore_after_a_read_error
+        a_corrupt_download_does_not_prevent_a_switch
         an_unreadable_snapshot_is_read_or_downloaded_again
     }
     membership {

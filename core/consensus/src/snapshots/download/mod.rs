@@ -49,8 +49,9 @@ pub(crate) struct Gap {
     pub(crate) target: Index,
     /// Whether equal states encode to equal chunks on every member.
     pub(crate) is_canonical: bool,
-    /// The number of downloaded snapshot bytes above which they are written to the store.
-    pub(crate) buffer_len: u64,
+    /// The number of downloaded snapshot bytes above which they are written to the store, or `None`
+    /// if the snapshot needs no space in the store.
+    pub(crate) buffer_len: Option<u64>,
 }
 
 /// Data that a catch-up yields, in log order.
@@ -81,13 +82,9 @@ pub(crate) struct CatchUp {
     messages: VecDeque<(PeerId, Message)>,
 }
 
-/// Returns the number of downloaded bytes above which they are written to the store.
-pub(crate) const fn download_buffer_len(ctx: &Context) -> u64 {
-    if ctx.disk.is_persistent() {
-        ctx.config.inline_bytes_max
-    } else {
-        u64::MAX
-    }
+/// Returns the default of [`Gap::buffer_len`].
+pub(crate) fn download_buffer_len(ctx: &Context) -> Option<u64> {
+    (ctx.disk.is_persistent()).then_some(ctx.config.inline_bytes_max)
 }
 
 impl CatchUp {
