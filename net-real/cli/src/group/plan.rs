@@ -157,7 +157,7 @@ impl Plan {
                 let effect = format!(
                     "{} cannot elect a leader in an earlier generation of group {name}.\n\
                      If the current generation was recovered from theirs, they write a backup file and join it. Writes that only they have remain only in that file.\n\
-                     Otherwise they recover their own generation, which then conflicts with the current one.",
+                     Otherwise they recover their own generation, which then conflicts with the current one. An in-memory group can then lose its current writes.",
                     list(&peers)
                 );
                 (peers, Operation::Recover, effect)
@@ -259,7 +259,7 @@ impl Plan {
 /// Returns the members that have lost quorum in their own generation while another generation is
 /// online.
 fn stranded(group: &Group) -> Vec<PeerId> {
-    let members = group.members.iter().filter(|it| it.stranded);
+    let members = group.members.iter().filter(|it| it.stranded.is_some());
     members.map(|it| it.peer).collect()
 }
 
@@ -414,7 +414,7 @@ mod tests {
             answers: byte != 3,
         };
         let member = |byte: u8| Member {
-            stranded: false,
+            stranded: None,
             passive: false,
             conflict: None,
             peer: peer(byte),
@@ -492,7 +492,7 @@ mod tests {
     #[test]
     fn recover_contacts_the_members_of_an_earlier_generation() {
         let mut before = report(true);
-        before.groups[0].members[0].stranded = true;
+        before.groups[0].members[0].stranded = Some(crate::observer::Stranded::Recovered);
         let plan = Plan::new(&before, PRICES, &Action::Recover).unwrap();
         assert_eq!(plan.peers, [peer(1)]);
         assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());

@@ -388,7 +388,7 @@ no problems
             refused: 7,
         });
         let member = |byte, role, behind, online| Member {
-            stranded: false,
+            stranded: None,
             passive: false,
             conflict: None,
             peer: peer(byte),

@@ -25,7 +25,9 @@ use smalti_core::runtime::{DialError, EndpointConfig, TimeSource, Transport, Tun
 
 #[cfg(test)]
 pub(crate) use self::report::Reason;
-pub(crate) use self::report::{Function, Group, Lease, Leases, Member, Peer, Report, Stream};
+pub(crate) use self::report::{
+    Function, Group, Lease, Leases, Member, Peer, Report, Stranded, Stream,
+};
 use self::report::{InspectionResponses, Names};
 use crate::Failure;
 use crate::args::ObserverArguments;

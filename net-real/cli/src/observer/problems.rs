@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use smalti::PeerId;
 use smalti::groups::Unavailable;
 
-use super::{Group, Member, Peer, Report};
+use super::{Group, Member, Peer, Report, Stranded};
 use crate::group::{Credentials, argument};
 
 /// The number of attempts from which a pending message is a problem, as in the alert.
@@ -181,8 +181,13 @@ impl Group {
         let remedy = match (reason.code, &self.missing) {
             // These reasons result from the lost quorum, which is reported for the whole group.
             ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
-            ("quorum_lost", None) if member.stranded => {
+            ("quorum_lost", None) if member.stranded == Some(Stranded::Recovered) => {
                 "this member belongs to an earlier generation; run `smalti group recover`"
+            }
+            // A recovery would outrank the current generation, and discard its in-memory writes.
+            ("quorum_lost", None) if member.stranded == Some(Stranded::CreatedAgain) => {
+                "the group was created again without this member; reconnect its voters, or discard \
+                 its copy with `smalti group forget GROUP NODE`"
             }
             // A voter that cannot write does not reply, and its full disk is reported already.
             ("quorum_lost", None) if self.members.iter().any(|it| it.reports("disk_full")) => {
@@ -266,7 +271,7 @@ mod tests {
             online: true,
             passive: false,
             behind: 0,
-            stranded: false,
+            stranded: None,
             conflict: None,
             unavailable: None,
         };
@@ -327,6 +332,26 @@ mod tests {
             "0202020202, 0303030303 are not responding; quorum lost in groups orders, prices;",
         );
         assert_one_problem(&report(0), "no node is reachable");
+    }
+
+    #[test]
+    fn only_a_member_of_the_same_origin_is_advised_to_recover() {
+        let generation = |id, origin| {
+            let bytes = std::array::from_fn(|index| if index < 24 { id } else { origin });
+            smalti::groups::Generation(smalti_base::id::Digest::from_bytes(bytes))
+        };
+        for (own, remedy) in [
+            (generation(1, 1), "check its network"),
+            (generation(2, 1), "run `smalti group recover"),
+            (generation(2, 2), "with `smalti group forget"),
+        ] {
+            let mut report = report(3);
+            let member = &mut report.groups[0].members[0];
+            member.unavailable = Some(Reason::from(&Unavailable::QuorumLost([id(4)].into())));
+            member.stranded = Stranded::of(own, generation(1, 1));
+            let problems = report.find_problems();
+            assert!(problems[0].contains(remedy), "{problems:?}");
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use serde::Serialize;
 use smalti::admin::{FunctionReport, GroupReport, HistoryReport, Inspection, StreamReport};
 use smalti::discovery::Catalog;
-use smalti::groups::{Conflict, Role, Unavailable, Waiting};
+use smalti::groups::{Conflict, Generation, Role, Unavailable, Waiting};
 use smalti::logs::{LogStats, Retention};
 use smalti::primitives::{Duration, WallTime};
 use smalti::{FunctionId, GroupId, Network, PeerId, StreamId, Tag};
@@ -188,13 +188,34 @@ pub(crate) struct Member {
     /// The number of committed entries that the member has not applied. An entry counts as
     /// committed if any member reported it as committed in the first of the two inspection rounds.
     pub(crate) behind: u64,
-    /// Whether the member has lost quorum in its own generation of the group, while another
+    /// Set if the member has lost quorum in its own generation of the group, while another
     /// generation is online.
-    pub(crate) stranded: bool,
+    pub(crate) stranded: Option<Stranded>,
     /// The conflict between generations that this member reports.
     pub(crate) conflict: Option<Conflict>,
     /// Why the group cannot serve on this member, or `None` if it can.
     pub(crate) unavailable: Option<Reason>,
+}
+
+/// The way in which the online generation of a group has succeeded that of a stranded member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stranded {
+    Recovered,
+    CreatedAgain,
+}
+
+impl Stranded {
+    /// Compares the generation of a member without a quorum with the one that is online.
+    pub(super) fn of(own: Generation, online: Generation) -> Option<Self> {
+        if own == online {
+            None
+        } else if own.shares_origin(online) {
+            Some(Self::Recovered)
+        } else {
+            Some(Self::CreatedAgain)
+        }
+    }
 }
 
 impl Member {
@@ -456,10 +477,9 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
                 }
                 .0,
             ),
-            stranded: latest.is_online
-                && latest.missing.is_none()
-                && it.missing.is_some()
-                && it.generation != latest.generation,
+            stranded: (it.generation.zip(latest.generation))
+                .filter(|_| latest.is_online && latest.missing.is_none() && it.missing.is_some())
+                .and_then(|(own, online)| Stranded::of(own, online)),
             conflict: it.conflict,
             unavailable: it.unavailable.as_ref().map(Reason::from),
         });
