@@ -95,7 +95,9 @@ impl Options {
         let encoded = self.megabytes;
         let copies = 1 + u64::from(self.has_structs);
         let state = copies * (encoded + self.keys() * 150 / 1_000_000);
-        150 + 2 * CACHE_MB + 3 * state + 2 * encoded
+        let has_one_arena = std::env::var_os(ARENAS).is_none_or(|arenas| arenas == "1");
+        let states = if has_one_arena { 3 } else { 4 };
+        150 + 2 * CACHE_MB + states * state + 2 * encoded
     }
 }
 
