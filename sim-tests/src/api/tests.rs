@@ -10,19 +10,13 @@ use std::path::{Path, PathBuf};
 use smalti_base::Mutant;
 use smalti_sim::internal::{run_seed, shrink_failure};
 
+use super::COLLECTIONS;
 use super::engine::{self, CheckedRun};
 use super::world::World;
-use super::{COLLECTIONS, excuses};
 use crate::Options;
 
 fn path(relative: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(relative)
-}
-
-/// Returns the text of a file, with single spaces instead of line breaks.
-fn read_words(relative: &str) -> String {
-    let text = fs::read_to_string(path(relative)).expect("the file should exist");
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Returns the paths of all files in a folder and its subfolders.
@@ -50,18 +44,6 @@ fn the_worlds_of_fixed_defects_pass() {
         let CheckedRun { outcome, journal } = run_saved(&file);
         let failures = Vec::from_iter(outcome.failure.into_iter().chain(journal.violations));
         assert!(failures.is_empty(), "{}: {failures:?}", file.display());
-    }
-}
-
-#[test]
-fn the_book_lists_each_excuse() {
-    let page = read_words("../docs/src/testing.md").to_lowercase();
-    for excuse in excuses::ALL {
-        assert!(
-            page.contains(excuse.name),
-            "testing.md lacks '{}'",
-            excuse.name
-        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! The outcomes that the Raft scenarios permit although an application would notice them.
 //!
-//! The assumptions are those of the fault model in `docs/src/testing.md`, and the limits and the
-//! limits are listed in `docs/src/limits.md`.
+//! The assumptions are those of the fault model in `docs/src/testing.md`, and the limits are listed
+//! in `docs/src/limits.md`. `docs/src/excuses.md` describes each excuse.
 
 use crate::Excuse;
 

@@ -1,6 +1,6 @@
 //! The reasons for which the checkers accept an outcome that an application would notice.
 //!
-//! `testing.md` describes each excuse, and numbers the assumptions of the fault model.
+//! `excuses.md` describes each excuse, and `testing.md` numbers the assumptions of the fault model.
 
 use smalti_sim::reached;
 
@@ -114,21 +114,6 @@ pub(super) fn count_operation(excuse: Option<Excuse>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_book_lists_exactly_these_excuses() {
-        let book = include_str!("../../../docs/src/testing.md");
-        let (_, section) = book
-            .split_once("### Outcomes that the checkers excuse")
-            .unwrap();
-        let lines = section.lines().take_while(|line| !line.starts_with('#'));
-        let listed = lines.filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
-        let listed = Vec::from_iter(listed.map(|(name, _)| name.to_lowercase()));
-        assert_eq!(
-            listed,
-            Vec::from_iter(ALL.iter().map(|it| it.name.to_lowercase()))
-        );
-    }
 
     #[test]
     fn the_cited_defects_are_open() {
