@@ -102,6 +102,24 @@ fn every_wait_fails_and_every_stream_ends_when_the_node_shuts_down() {
 }
 
 #[test]
+fn a_negated_condition_is_met_only_while_the_original_is_not() {
+    run_alone(|network| async move {
+        let group = network.groups().with_key(GroupKey::from_bytes(KEY));
+        let group = group.join().await?;
+        let leads = group.when().leader_is(network.local().id());
+        leads.clone().await?;
+        assert!(group.is_leader());
+        assert_eq!(leads.unmet().now_or_never(), None);
+
+        let producer = network.streams().produce::<u64>();
+        let subscribed = producer.when().subscribed();
+        assert!(!subscribed.is_condition_met());
+        subscribed.unmet().await?;
+        Ok(())
+    });
+}
+
+#[test]
 fn waits_on_a_collection_return_the_stop_reason_of_its_group() {
     run_alone(|network| async move {
         let once = Once::<u64>::builder(&network, "once")

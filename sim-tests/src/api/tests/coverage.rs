@@ -13,6 +13,9 @@ const TESTED_FOLDERS: [&str; 3] = [
     "examples/tests/",
 ];
 
+/// The futures whose `impl Future` is not in the listing, because it is hidden or is part of `std`.
+const UNLISTED_FUTURES: [&str; 2] = ["Build", "Ready"];
+
 /// Returns the text of a file, whose path is relative to the repository.
 fn read(file: &str) -> String {
     let text = fs::read_to_string(path("..").join(file));
@@ -37,8 +40,30 @@ fn owner_of(header: &str) -> String {
     }
 }
 
-/// Returns `OWNER::METHOD` for each method that is `async` or returns an `impl Future`.
+/// Returns the name at the start of `text`.
+fn first_name(text: &str) -> &str {
+    text.split(|it| !is_in_name(it)).next().unwrap_or_default()
+}
+
+/// Returns the names of the types that implement `Future` or `IntoFuture`.
+fn future_types(listing: &str) -> BTreeSet<&str> {
+    let lines = listing.lines().map(str::trim);
+    let headers = lines.filter(|line| line.starts_with("impl"));
+    let types = headers.filter_map(|header| {
+        let future = header.split_once(" Future for ");
+        future.or_else(|| header.split_once(" IntoFuture for "))
+    });
+    let names = types.map(|(_, rest)| first_name(rest));
+    names.chain(UNLISTED_FUTURES).collect()
+}
+
+/// Returns `OWNER::METHOD` for each method that is `async`, or returns an `impl Future` or a named
+/// future. The boxed futures of the traits in `backend` do not count, because only the library
+/// calls those methods.
 fn async_methods(listing: &str) -> Vec<String> {
+    let futures = future_types(listing);
+    let is_future =
+        |output: &str| output.starts_with("impl Future") || futures.contains(first_name(output));
     let mut owner = String::new();
     let mut methods = Vec::new();
     for line in listing.lines().map(str::trim) {
@@ -51,7 +76,8 @@ fn async_methods(listing: &str) -> Vec<String> {
             continue;
         }
         for signature in line.split("fn ").skip(1) {
-            if line.starts_with("pub async ") || signature.contains(") -> impl Future") {
+            let returns_future = signature.split(") -> ").skip(1).any(is_future);
+            if line.starts_with("pub async ") || returns_future {
                 let name = signature.split(['(', '<']).next().unwrap();
                 methods.push(format!("{owner}::{name}"));
             }

@@ -38,6 +38,7 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
     ] },
     WorldFile { file: "handles.rs", calls: &[
         calls("CollectionBuilder", "builder.", "writer online_writer reader online_reader client"),
+        calls("GroupConditions", "member.when().", "online"),
     ] },
     WorldFile { file: "groups.rs", calls: &[
         calls("GroupAdmin", "member.", "transfer_leadership leave delete"),
@@ -93,6 +94,7 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
     ] },
     WorldFile { file: "logs/consumer.rs", calls: &[
         calls("Log", "log.", "append"),
+        calls("StreamConditions", "consumer.when().", "subscribed"),
     ] },
     WorldFile { file: "logs/retries.rs", calls: &[
         calls("Log", "log.", "append_with_id append_once next_sequence producers forget_producer"),
@@ -103,6 +105,7 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
 
 const KINDS: &str = "net-sim/integration/tests/collections/kinds.rs";
 const CONSUMER_GROUPS: &str = "net-sim/integration/tests/groups/logs/consumer_groups.rs";
+const WAITS: &str = "net-sim/integration/tests/nodes/waits.rs";
 
 #[rustfmt::skip]
 pub(super) const EXEMPT: &[Exemption] = &[
@@ -285,6 +288,98 @@ pub(super) const EXEMPT: &[Exemption] = &[
         file: "net-sim/integration/tests/nodes/ticket_renewal.rs",
         test: "renewal_discards_expired_tickets_and_removal_includes_predecessors",
         calls: &[calls("Discovery", "discovery().", "renew_ticket tickets_of")],
+    },
+    // The worlds await only the conditions after which a guarantee applies.
+    Exemption {
+        file: WAITS,
+        test: "every_wait_fails_and_every_stream_ends_when_the_node_shuts_down",
+        calls: &[
+            calls("GroupConditions", "group.when().", "is_online offline is_leader is_follower"),
+            calls("GroupConditions", "group.when().", "leader_elected committed"),
+            calls("Committed", "committed().", "reaches"),
+            calls("Local", "local().", "online"),
+        ],
+    },
+    Exemption {
+        file: WAITS,
+        test: "a_caller_is_online_while_enough_handlers_are_available",
+        calls: &[
+            calls("CallerConditions", "caller.when().", "online offline available unavailable"),
+            calls("MatchingPeers", "available().", "with_tags"),
+        ],
+    },
+    Exemption {
+        file: WAITS,
+        test: "a_negated_condition_is_met_only_while_the_original_is_not",
+        calls: &[
+            calls("GroupConditions", "group.when().", "leader_is"),
+            calls("Condition", "leads.", "unmet"),
+            calls("MatchingPeers", "subscribed.", "unmet"),
+        ],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/groups/administration.rs",
+        test: "log_transfers_its_leadership",
+        calls: &[calls("GroupConditions", "log.when().", "leader_changed")],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/groups/administration.rs",
+        test: "leases_are_recovered_after_losing_their_quorum",
+        calls: &[calls("GroupConditions", "locks.when().", "quorum_lost")],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/groups/logs/reused_offsets.rs",
+        test: "members_of_a_discarded_generation_copy_the_messages_of_the_kept_one",
+        calls: &[calls("GroupConditions", "c.when().", "generation_changed")],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/collections/changes.rs",
+        test: "reader_can_await_version_written_on_another_host",
+        calls: &[
+            calls("GroupConditions", "map.when().", "reaches"),
+            calls("CollectionConditions", "versions.when().", "updated"),
+        ],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/nodes/stream_start.rs",
+        test: "a_settled_consumer_is_subscribed_to_all_producers",
+        calls: &[calls("StreamConditions", "consumer.when().", "settled")],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/nodes/stream_topics.rs",
+        test: "each_of_300_rooms_receives_its_message",
+        calls: &[calls("MatchingPeers", "subscribed().", "minimum_of")],
+    },
+    Exemption {
+        file: "net-sim/integration/tests/nodes/stream_close.rs",
+        test: "a_waiting_consumer_that_replaces_another_receives_the_last_message",
+        calls: &[calls("MatchingPeers", "subscribed.", "with_predicate")],
+    },
+    Exemption {
+        file: "net-real/tests/basic/streams/options.rs",
+        test: "online_conditions_apply_on_both_sides",
+        calls: &[calls("StreamConditions", "producer.when().", "online offline")],
+    },
+    Exemption {
+        file: "net-real/tests/basic/streams/mod.rs",
+        test: "predicates_apply_on_both_sides_and_follow_entry_changes",
+        calls: &[calls("StreamConditions", "producer.when().", "unsubscribed")],
+    },
+    // These methods start a node on real sockets.
+    Exemption {
+        file: "net-real/tests/basic/discovery.rs",
+        test: "a_node_needs_neither_peers_nor_configuration",
+        calls: &[calls("NetworkBuilder", "no_auto_bootstrap().", "build")],
+    },
+    Exemption {
+        file: "net-real/tests/basic/discovery.rs",
+        test: "a_node_starts_with_the_default_settings",
+        calls: &[calls("Network", "Network::", "new")],
+    },
+    Exemption {
+        file: "net-real/tests/basic/for_test.rs",
+        test: "a_test_node_shuts_down_on_request",
+        calls: &[calls("Network", "Network::", "for_test")],
     },
     // These methods involve no other node.
     Exemption {
