@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use smalti::Error;
@@ -31,6 +31,8 @@ pub(super) const WORKERS: &str = "workers";
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which a stalled worker holds its messages, before it acknowledges them late.
 const STALL: Duration = Duration::from_secs(4);
+/// The time after which a stalled worker extends its deliveries, if it does.
+const EXTEND_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum JobKind {
@@ -87,6 +89,10 @@ pub(super) struct WorkerPlan {
     pub(super) batch: usize,
     /// The time that a healthy worker needs for a batch.
     pub(super) job_length: Duration,
+    /// Whether a healthy worker acknowledges a batch with a single call.
+    pub(super) acks_all: bool,
+    /// Whether a stalled worker extends its deliveries once, before it stalls.
+    pub(super) extends: bool,
 }
 
 impl WorkerPlan {
@@ -96,6 +102,8 @@ impl WorkerPlan {
             health,
             batch: 1,
             job_length: Duration::ZERO,
+            acks_all: false,
+            extends: false,
         }
     }
 }
@@ -338,20 +346,72 @@ impl AppProcess {
         let mut worker = self.join(plan.group).await?;
         loop {
             let requested = self.journal().stamp();
-            let batch = Rc::new(worker.recv_many(plan.batch).await?);
+            let batch = Rc::new(match plan.batch {
+                1 => vec![worker.recv().await?],
+                limit => worker.recv_many(limit).await?,
+            });
             let first = self.record_batch(&batch, requested, plan.health);
             let outage_health = || self.journal().outage_health();
             match plan.health {
                 Health::ReturnsErrors => return Ok(()),
+                Health::Stalls if plan.extends => {
+                    sleep(EXTEND_AFTER).await;
+                    join_all(batch.iter().map(|it| self.extend_delivery(it))).await;
+                    sleep(STALL).await;
+                }
                 Health::Stalls => sleep(STALL).await,
                 Health::Healthy if outage_health().is_none() => sleep(plan.job_length).await,
                 _ => {}
             }
             let health = outage_health().unwrap_or(plan.health);
             let batch = Rc::into_inner(batch).expect("the other references are weak");
-            let decisions = (first..).zip(&batch);
-            try_join_all(decisions.map(|(index, it)| self.decide(index, it, health))).await?;
+            if plan.acks_all && health == Health::Healthy {
+                self.decide_batch(&worker, first, &batch).await?;
+            } else {
+                let decisions = (first..).zip(&batch);
+                try_join_all(decisions.map(|(index, it)| self.decide(index, it, health))).await?;
+            }
         }
+    }
+
+    /// Extends a delivery, which can have ended only for the documented reasons.
+    async fn extend_delivery(&self, delivery: &LogDelivery<Job>) {
+        let is_processed = || {
+            let journal = self.journal();
+            let mut records = journal.logs.deliveries.iter();
+            records.any(|it| it.offset == delivery.offset && it.is_processed)
+        };
+        let request = async {
+            match delivery.extend().await {
+                Err(LogError::Refused(LogRefusal::DeliveryEnded))
+                    if delivery.is_expired() || is_processed() =>
+                {
+                    Ok(())
+                }
+                result => result,
+            }
+        };
+        self.checked(request).await;
+    }
+
+    /// Retries or rejects the jobs that fail, and then acknowledges the whole batch, which must not
+    /// complete those jobs. The records of the batch start at the index `first`.
+    async fn decide_batch(
+        &self,
+        worker: &GroupConsumer<Job>,
+        first: usize,
+        batch: &[LogDelivery<Job>],
+    ) -> Result<(), LogError> {
+        let mut failures = Vec::new();
+        for (index, delivery) in (first..).zip(batch) {
+            if delivery.message.kind == JobKind::Valid {
+                self.journal().logs.deliveries[index].is_processed = true;
+            } else {
+                failures.push(self.decide(index, delivery, Health::Healthy));
+            }
+        }
+        try_join_all(failures).await?;
+        worker.ack_all(batch).await
     }
 
     /// Checks and records deliveries, and returns the index of the first record.

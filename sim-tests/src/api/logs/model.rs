@@ -19,7 +19,7 @@ pub(in crate::api) const COVERAGE: [&str; 2] = [REPEATED, TEN_FAILURES];
 pub(super) struct DeliveryRecord {
     pub(super) offset: u64,
     pub(super) job: Job,
-    /// The call of `recv_many`.
+    /// The call of `recv` or `recv_many`.
     pub(super) period: Period,
     pub(super) health: Health,
     pub(super) is_processed: bool,

@@ -111,7 +111,11 @@ pub(super) fn plan_of(call: LogCall, argument: Argument) -> Option<WorkerPlan> {
         LogCall::StallJobs => Health::Stalls,
         _ => return None,
     };
+    // The last quarter of the arguments contains every combination of the other choices.
+    let is_variant = argument.0 >= ARGUMENTS / 4 * 3;
     Some(WorkerPlan {
+        acks_all: is_variant && health == Health::Healthy,
+        extends: is_variant && health == Health::Stalls,
         batch: argument.choose([1, 1, 1, 4, 64]),
         job_length: Duration::from_millis(argument.choose([0, 100, 1_200])),
         ..WorkerPlan::new(health)

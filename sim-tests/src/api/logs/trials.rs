@@ -240,12 +240,12 @@ impl Script {
         self.replace_workers(|node| {
             let plan = WorkerPlan {
                 group: TIMED,
-                health: match trial.sick_node {
-                    Some(sick) if sick == node => Health::Retries,
-                    _ => Health::Healthy,
-                },
                 batch: trial.batch,
                 job_length: trial.job_length,
+                ..WorkerPlan::new(match trial.sick_node {
+                    Some(sick) if sick == node => Health::Retries,
+                    _ => Health::Healthy,
+                })
             };
             vec![plan; trial.workers[node]]
         });

@@ -89,8 +89,8 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
         calls("Log", "log.", "reject_pending list_dead_letters requeue_dead_letters"),
         calls("GroupAdmin", "log.", "set_retention"),
         calls("ConsumerGroupBuilder", "builder.", "join"),
-        calls("GroupConsumer", "worker.", "recv_many"),
-        calls("LogDelivery", "delivery.", "ack retry retry_after reject"),
+        calls("GroupConsumer", "worker.", "recv recv_many ack_all"),
+        calls("LogDelivery", "delivery.", "ack retry retry_after reject extend"),
     ] },
     WorldFile { file: "logs/consumer.rs", calls: &[
         calls("Log", "log.", "append"),
@@ -194,20 +194,7 @@ pub(super) const EXEMPT: &[Exemption] = &[
         test: "reader_sees_the_writes_of_three_writers",
         calls: &[calls("CollectionReader", "Prices::", "online_reader")],
     },
-    // The world of logs has only workers that receive batches, and never discards a message.
-    Exemption {
-        file: CONSUMER_GROUPS,
-        test: "concurrent_workers_receive_each_message_once",
-        calls: &[calls("GroupConsumer", "worker.", "ack_all")],
-    },
-    Exemption {
-        file: CONSUMER_GROUPS,
-        test: "extending_a_delivery_restarts_its_timeout",
-        calls: &[
-            calls("GroupConsumer", "worker.", "recv"),
-            calls("LogDelivery", "delivery.", "extend"),
-        ],
-    },
+    // The world of logs never awaits an expiry, discards a message or deletes its consumer group.
     Exemption {
         file: CONSUMER_GROUPS,
         test: "a_partitioned_worker_learns_of_the_expiry_before_another_one_receives_its_message",
