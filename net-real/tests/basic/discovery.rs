@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use smalti::Network;
 use smalti::discovery::{Config, PeerAddr};
-use smalti::{Network, NetworkId, Random};
 
 use crate::nodes::bounded;
 
@@ -13,16 +13,6 @@ async fn a_node_needs_neither_peers_nor_configuration() {
         .await
         .unwrap();
     assert_eq!(network.network_id(), "alone".into());
-    assert!(!network.local().addresses().is_empty());
-    bounded(network.shutdown()).await;
-}
-
-#[tokio::test]
-async fn a_node_starts_with_the_default_settings() {
-    // The node searches the local network, in which no other node has this id.
-    let id = NetworkId::random();
-    let network = bounded(Network::new(id)).await.unwrap();
-    assert_eq!(network.network_id(), id);
     assert!(!network.local().addresses().is_empty());
     bounded(network.shutdown()).await;
 }

@@ -272,6 +272,10 @@ impl Journal {
         {
             return Ok(None);
         }
+        // A strong read has a timeout of 2 s, which an election can exceed.
+        if call.method.is_command() && self.is_masked(call, period) {
+            return Err(());
+        }
         self.excuse_outage(period).map(Some).ok_or(())
     }
 

@@ -61,6 +61,13 @@ pub(super) fn run(world: &World, options: &Options) -> CheckedRun {
     let mut journal = run.journal.take();
     let mut messaging = journal.check_stream();
     messaging.extend(journal.check_functions());
+    for result in Vec::from_iter(journal.calls.iter().map(|it| journal.check_masking(it))) {
+        match result {
+            Ok(true) => journal.coverage.reach(super::minority::WRITE_MASKED),
+            Ok(false) => {}
+            Err(violation) => journal.fail(violation),
+        }
+    }
     let findings = journal.calls.iter().map(|call| journal.check_call(call));
     let findings = findings
         .chain(journal.check_map())

@@ -31,6 +31,7 @@ mod journal;
 mod leases;
 mod logs;
 mod map;
+mod minority;
 mod operator;
 mod process;
 mod reach;
@@ -233,6 +234,7 @@ impl WorldKind {
             Self::Collections | Self::Leases => points.extend([
                 audit::OPERATOR_NEEDED,
                 audit::MINORITY_FAILED,
+                minority::WRITE_MASKED,
                 operator::COPY_FORGOTTEN,
                 operator::GROUP_DELETED,
                 audit::NOTHING_REMAINED,

@@ -56,7 +56,7 @@ pub(super) const LOST_COPIES: Excuse = Excuse {
 
 pub(super) const STRANDED_READER: Excuse = Excuse {
     name: "the operator restarted a reader without a quorum",
-    basis: "open defect: A reader of an in-memory group can stay without a leader",
+    basis: "assumption 4, and a lost majority that cannot be proved",
     out_of: None,
     limit_ppm: 10_000,
 };

@@ -178,7 +178,9 @@ impl Journal {
                 "a lease is lost although no call and no fault explains that: {}",
                 describe(hold)
             );
-            excuse = Some(self.excuse_outage(period).ok_or(violation)?);
+            let outage = self.excuse_outage(period);
+            let outage = outage.filter(|_| !self.is_masked(call, period));
+            excuse = Some(outage.ok_or(violation)?);
         }
         Ok(excuse)
     }

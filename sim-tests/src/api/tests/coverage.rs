@@ -16,6 +16,9 @@ const TESTED_FOLDERS: [&str; 3] = [
 /// The futures whose `impl Future` is not in the listing, because it is hidden or is part of `std`.
 const UNLISTED_FUTURES: [&str; 2] = ["Build", "Ready"];
 
+/// This shorthand for `NetworkBuilder::build` searches the local network, which no test may do.
+const SHORTHAND: &str = "Network::new";
+
 /// Returns the text of a file, whose path is relative to the repository.
 fn read(file: &str) -> String {
     let text = fs::read_to_string(path("..").join(file));
@@ -167,7 +170,7 @@ fn each_async_method_is_in_a_world_or_exempt() {
     let exempt = EXEMPT
         .iter()
         .flat_map(|it| verified(it.calls, &code_of_test(it), it.test));
-    for method in in_worlds.chain(exempt) {
+    for method in in_worlds.chain(exempt).chain([SHORTHAND.to_owned()]) {
         assert!(
             missing.remove(&method),
             "{method} is listed twice, or is not an async method of the API"

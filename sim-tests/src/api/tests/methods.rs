@@ -359,11 +359,6 @@ pub(super) const EXEMPT: &[Exemption] = &[
         calls: &[calls("NetworkBuilder", "no_auto_bootstrap().", "build")],
     },
     Exemption {
-        file: "net-real/tests/basic/discovery.rs",
-        test: "a_node_starts_with_the_default_settings",
-        calls: &[calls("Network", "Network::", "new")],
-    },
-    Exemption {
         file: "net-real/tests/basic/for_test.rs",
         test: "a_test_node_shuts_down_on_request",
         calls: &[calls("Network", "Network::", "for_test")],

@@ -1,0 +1,78 @@
+//! The oracle for the fault of a single voter, which the other writers may see only as a delay.
+
+use std::time::Duration;
+
+use super::context::FAILOVER;
+use super::journal::{CallRecord, CallResult, Declaration, HandleRole, Journal, Method, Period};
+use super::world::NodeSettings;
+
+/// The time for an election after 2.5 s without a heartbeat, and for one split vote.
+const ELECTION: Duration = Duration::from_secs(6);
+
+pub(super) const WRITE_MASKED: &str = "a command succeeded during the fault of another voter";
+
+impl Method {
+    /// Returns whether a call waits for nothing but the commit of its commands.
+    pub(super) const fn is_command(self) -> bool {
+        matches!(
+            self,
+            Self::Write | Self::Removal | Self::TryAcquire | Self::Release
+        )
+    }
+}
+
+impl Journal {
+    /// Checks that the fault of another node only delays a command by an election. Returns whether
+    /// there was such a fault.
+    pub(super) fn check_masking(&self, call: &CallRecord) -> Result<bool, String> {
+        let period = call.period;
+        if !call.method.is_command() || !self.is_masked(call, period) {
+            return Ok(false);
+        }
+        if period.length() > ELECTION + self.propagation() {
+            let violation = "the fault of one voter delays a command on the majority";
+            return Err(format!("{violation}: {}", self.describe(call)));
+        }
+        Ok(call.result == CallResult::Succeeded)
+    }
+
+    /// Returns whether the writer of `call` belongs to a healthy majority throughout `period`, while
+    /// a single other node has a fault.
+    pub(super) fn is_masked(&self, call: &CallRecord, period: Period) -> bool {
+        let node = self.process(call.process).node;
+        let is_writer = call.handle.is_some_and(|handle| {
+            let handle = self.handle(handle);
+            handle.role == HandleRole::Writer
+                && handle.declaration == Declaration::Usual
+                && handle.online < period.from
+        });
+        // A member that has returned from an earlier fault may still be on probation.
+        let faults = self.faults.iter();
+        let mut nearby = faults.filter(|it| it.period.extended(2 * FAILOVER).overlaps(period));
+        let (Some(fault), None) = (nearby.next(), nearby.next()) else {
+            return false;
+        };
+        let before = fault.period.from.minus(self.propagation());
+        let throughout = before.min(period.from).until(period.until);
+        let healthy = self.writer_nodes(throughout);
+        let ends_elsewhere = self.handles.iter().any(|it| {
+            self.process(it.process).node != fault.node && self.may_end_in(it, throughout)
+        });
+        let is_slowed = self.setup.nodes.iter().any(|it| {
+            matches!(
+                it,
+                NodeSettings::SlowElections | NodeSettings::ShortTimeouts
+            )
+        });
+        is_writer
+            && fault.node != node
+            && fault.period.extended(FAILOVER).overlaps(period)
+            && healthy.contains(&node)
+            && healthy.iter().filter(|it| **it != fault.node).count() >= 2
+            && self.writer_nodes(before.until(before)).len() >= 3
+            && !ends_elsewhere
+            && !is_slowed
+            && self.excuse_loss(period).is_none()
+            && (self.excuse_wrong_type(Declaration::WrongKeyType, period)).is_none()
+    }
+}
