@@ -4,7 +4,11 @@
 //! Until then, its own state may be the best surviving copy. Once it has the snapshot, the member
 //! can continue even if all members of the target generation fail.
 
-use smalti_base::id::PeerId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
@@ -20,6 +24,7 @@ use crate::ids::{Generation, Index, Member};
 use crate::messages::Message;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, download_buffer_len};
+use crate::storage::{Snapshot, chunk_digest};
 
 /// The generation to which this member switches, and the member that provides its snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +65,8 @@ impl SwitchTarget {
 pub(crate) struct DownloadedSwitch {
     pub(crate) target: SwitchTarget,
     pub(crate) downloaded: DownloadedSnapshot,
+    /// The same snapshot, with all of its chunks in memory.
+    pub(crate) in_memory: Arc<Snapshot>,
     /// The record of this member's generation, if the target was recovered from it.
     pub(crate) ancestor: Option<Ancestor>,
 }
@@ -68,6 +75,11 @@ pub(crate) struct DownloadedSwitch {
 #[derive(Default)]
 pub(crate) struct GenerationSwitch {
     download: Option<(SwitchTarget, CatchUp)>,
+    /// The received chunks, including those that the download has moved to the store.
+    ///
+    /// Liveness: a member that has left its generation cannot download a chunk again, so it must not
+    /// depend on reading one from its disk.
+    chunks: BTreeMap<Digest, Bytes>,
 }
 
 impl GenerationSwitch {
@@ -95,6 +107,7 @@ impl GenerationSwitch {
         {
             return;
         }
+        self.chunks.clear();
         let target = recovery.switch_target(scope);
         let target = target.or_else(|| merging.next_switch_target(scope));
         self.download = target.map(|target| {
@@ -105,9 +118,7 @@ impl GenerationSwitch {
                 have: Index::ZERO,
                 target: Index(1),
                 is_canonical,
-                // Liveness: a member that has left its generation cannot download a chunk again, so
-                // it must not depend on reading one from its disk.
-                buffer_len: download_buffer_len(ctx).map(|_| u64::MAX),
+                buffer_len: download_buffer_len(ctx),
             };
             let sources = [(source, gap.target)];
             let download =
@@ -156,9 +167,16 @@ impl GenerationSwitch {
                 self.download = None;
                 merging.record_failure(now, config);
             }
-            Message::Manifest(_) | Message::Chunk { .. } => {
+            Message::Manifest(_) => {
                 merging.record_progress(now);
                 download.on_message(now, target.source.peer, message);
+                self.chunks.retain(|digest, _| download.has_chunk(digest));
+            }
+            Message::Chunk { ref bytes, .. } => {
+                merging.record_progress(now);
+                let chunk = bytes.clone().map(|bytes| (chunk_digest(&bytes), bytes));
+                download.on_message(now, target.source.peer, message);
+                self.chunks.extend(chunk);
             }
             _ => {}
         }
@@ -184,6 +202,14 @@ impl GenerationSwitch {
             return Ok(None);
         };
         self.download = None;
+        let received = std::mem::take(&mut self.chunks);
+        let digests = snapshot.manifest.chunks.iter();
+        let chunks = digests.map(|digest| received.get(digest).cloned());
+        let Some(chunks) = chunks.collect() else {
+            // A late manifest has dropped the chunks, so the download starts again.
+            return Ok(None);
+        };
+        let in_memory = Arc::new(Snapshot::in_memory(snapshot.manifest.clone(), chunks));
         let downloaded = DownloadedSnapshot::check(snapshot, ctx.capabilities)?;
         let theirs = &downloaded.header.conflict_state;
         let summary = theirs.summary(target.generation);
@@ -210,6 +236,7 @@ impl GenerationSwitch {
         Ok(Some(DownloadedSwitch {
             target,
             downloaded,
+            in_memory,
             ancestor,
         }))
     }

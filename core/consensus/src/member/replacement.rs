@@ -13,8 +13,8 @@
 //! The node must not vote or acknowledge entries in a generation that it has decided to leave,
 //! because the decision depends on its log and its promises at that time. A [`Replacement`]
 //! therefore takes the member, and never lets its Raft state change. The node drops the messages of
-//! its peers in the meantime, which retry them. It cannot download anything either, so the new
-//! snapshot is entirely in memory.
+//! its peers in the meantime, which retry them. It cannot download anything either, so it restores
+//! the new snapshot from memory.
 
 use std::sync::Arc;
 
@@ -148,25 +148,25 @@ impl Replacement {
 
     fn first_work(&self, ctx: &Context) -> Result<StateWork, StopReason> {
         let is_durable = ctx.disk.is_persistent();
-        let damage = self.former.applier.damage();
         let (reports_state, applies_rest, backs_up) = match &self.goal {
             Goal::Reset(initial) => return Ok(StateWork::Reset(initial.clone())),
             Goal::Rejoin(snapshot) => return Ok(StateWork::Restore(snapshot.clone())),
             // A recovery includes the entries above the commit index, because they may have been
             // acknowledged.
-            Goal::Recover(_) => match damage {
-                // Safety: the new generation would lack the writes of the corrupt snapshot.
-                Some(damage) => return Err(StopReason::Storage(damage.clone())),
-                None => (false, true, false),
-            },
+            Goal::Recover(_) => (false, true, false),
             // So does a backup. A member that has restarted and has no leader does not know which
-            // of its entries are committed. The entries after a corrupt snapshot cannot be applied.
+            // of its entries are committed.
             Goal::Switch(switch) => (
                 !(switch.ancestor).is_some_and(|ancestor| self.is_included_in(ctx, &ancestor)),
-                is_durable && damage.is_none() && !mutant!(ctx.config, BackupLacksUnappliedEntries),
+                is_durable && !mutant!(ctx.config, BackupLacksUnappliedEntries),
                 is_durable,
             ),
         };
+        // Safety: the capture would lack the writes of the corrupt snapshot and of the log after it,
+        // and this member may have their last copy.
+        if let Some(damage) = self.former.applier.damage() {
+            return Err(StopReason::Storage(damage.clone()));
+        }
         let remaining = self.former.applied().remaining(self.former.raft.log());
         let entries: Vec<Entry> = remaining.filter(|_| applies_rest).cloned().collect();
         let mut differences = entries.iter();
@@ -238,7 +238,12 @@ impl Replacement {
                 failure("the local state cannot be backed up before another generation replaces it")
             }
             StateOutcome::Restored(snapshot, result) => {
-                result.map(|()| snapshot).map_err(StopReason::from)
+                // The download has already written most chunks.
+                let stored = match &self.goal {
+                    Goal::Switch(switch) => switch.downloaded.snapshot.clone(),
+                    _ => snapshot,
+                };
+                result.map(|()| stored).map_err(StopReason::from)
             }
             StateOutcome::Recovered(Some(snapshot), events) => {
                 node.events.tracker_mut().store_emitted(&events);
@@ -275,7 +280,7 @@ impl Replacement {
         match std::mem::replace(&mut self.stage, ReplacementStage::Running) {
             ReplacementStage::BackUp(replica) if node.ctx.has_backups() => {
                 let work = match &self.goal {
-                    Goal::Switch(switch) => StateWork::Restore(switch.downloaded.snapshot.clone()),
+                    Goal::Switch(switch) => StateWork::Restore(switch.in_memory.clone()),
                     Goal::Recover(start) => StateWork::Recover(start.clone()),
                     Goal::Rejoin(_) | Goal::Reset(_) => unreachable!("the goal captures no state"),
                 };

@@ -21,7 +21,7 @@ mod tests;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use smalti_base::id::PeerId;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Instant;
 
 pub(crate) use self::events::EventFetch;
@@ -49,9 +49,8 @@ pub(crate) struct Gap {
     pub(crate) target: Index,
     /// Whether equal states encode to equal chunks on every member.
     pub(crate) is_canonical: bool,
-    /// The number of downloaded snapshot bytes above which they are written to the store, or `None`
-    /// if the snapshot needs no space in the store.
-    pub(crate) buffer_len: Option<u64>,
+    /// The number of downloaded snapshot bytes above which they are written to the store.
+    pub(crate) buffer_len: u64,
 }
 
 /// Data that a catch-up yields, in log order.
@@ -82,9 +81,13 @@ pub(crate) struct CatchUp {
     messages: VecDeque<(PeerId, Message)>,
 }
 
-/// Returns the default of [`Gap::buffer_len`].
-pub(crate) fn download_buffer_len(ctx: &Context) -> Option<u64> {
-    (ctx.disk.is_persistent()).then_some(ctx.config.inline_bytes_max)
+/// Returns the number of downloaded bytes above which they are written to the store.
+pub(crate) const fn download_buffer_len(ctx: &Context) -> u64 {
+    if ctx.disk.is_persistent() {
+        ctx.config.inline_bytes_max
+    } else {
+        u64::MAX
+    }
 }
 
 impl CatchUp {
@@ -339,6 +342,11 @@ impl CatchUp {
     /// Returns the size in bytes of the latest snapshot, if it has not fitted.
     pub(crate) const fn oversized_len(&self) -> Option<u64> {
         self.transfer.oversized_len
+    }
+
+    /// Returns whether the snapshot's chunk with this digest has been received.
+    pub(crate) fn has_chunk(&self, digest: &Digest) -> bool {
+        self.transfer.received.contains(digest)
     }
 
     /// Returns the next chunks to write to the store.

@@ -19,7 +19,7 @@ const BACKLOG_FACTOR: u64 = 8;
 #[derive(Debug)]
 pub(super) struct ReceivedChunks {
     /// See [`Gap::buffer_len`](super::Gap::buffer_len).
-    buffer_len: Option<u64>,
+    buffer_len: u64,
     /// The name of the current manifest, and the digest of its first chunk. That chunk stays in
     /// memory, because the consensus task reads the snapshot's header.
     current: Option<((Position, Digest), Digest)>,
@@ -34,7 +34,7 @@ pub(super) struct ReceivedChunks {
 }
 
 impl ReceivedChunks {
-    pub(super) const fn new(buffer_len: Option<u64>) -> Self {
+    pub(super) const fn new(buffer_len: u64) -> Self {
         Self {
             buffer_len,
             current: None,
@@ -79,12 +79,7 @@ impl ReceivedChunks {
 
     /// Returns whether the chunks of a large snapshot are moved to the store.
     pub(super) const fn uses_store(&self) -> bool {
-        self.buffer_len.is_some()
-    }
-
-    /// Returns `factor` times the size of the buffer in bytes.
-    fn buffers_len(&self, factor: u64) -> u64 {
-        self.buffer_len.unwrap_or(u64::MAX).saturating_mul(factor)
+        self.buffer_len < u64::MAX
     }
 
     pub(super) fn contains(&self, digest: &Digest) -> bool {
@@ -104,13 +99,13 @@ impl ReceivedChunks {
     }
 
     /// Returns whether the download must wait for the disk before it requests more chunks.
-    pub(super) fn is_backlogged(&self) -> bool {
-        self.buffered_len > self.buffers_len(BACKLOG_FACTOR)
+    pub(super) const fn is_backlogged(&self) -> bool {
+        self.buffered_len > self.buffer_len.saturating_mul(BACKLOG_FACTOR)
     }
 
     /// Returns whether [`unwritten_part`](Self::unwritten_part) returns a part.
     pub(super) fn needs_write(&self) -> bool {
-        self.buffered_len > self.buffers_len(1) || !self.reused.is_empty()
+        self.buffered_len > self.buffer_len || !self.reused.is_empty()
     }
 
     /// Returns the next chunks to write, up to the one that reaches `len_max` bytes. They remain
@@ -123,7 +118,7 @@ impl ReceivedChunks {
             let chunk = &self.chunks[digest];
             chunks.push((*digest, chunk.clone()));
             len += chunk.len_bytes();
-            if len >= self.buffers_len(PART_FACTOR).min(len_max) {
+            if len >= self.buffer_len.saturating_mul(PART_FACTOR).min(len_max) {
                 break;
             }
         }

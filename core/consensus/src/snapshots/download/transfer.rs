@@ -61,7 +61,7 @@ pub(crate) struct SnapshotDownload {
     /// Whether equal states encode to equal chunks on every member.
     is_canonical: bool,
     /// See [`Gap::buffer_len`](super::Gap::buffer_len).
-    buffer_len: Option<u64>,
+    buffer_len: u64,
     stage: DownloadStage,
     pub(super) received: ReceivedChunks,
     pub(super) room: DownloadRoom,
@@ -70,7 +70,7 @@ pub(crate) struct SnapshotDownload {
 }
 
 impl SnapshotDownload {
-    pub(crate) fn new(is_canonical: bool, buffer_len: Option<u64>) -> Self {
+    pub(crate) fn new(is_canonical: bool, buffer_len: u64) -> Self {
         Self {
             is_canonical,
             buffer_len,
@@ -132,7 +132,7 @@ impl SnapshotDownload {
         let is_repeated = self.oversized_len.replace(len).is_some();
         if is_repeated && self.received.len_bytes() == 0 && self.room.fits_after_erasure(len) {
             // The member holds the snapshot in memory until it has erased its copy.
-            self.received = ReceivedChunks::new(None);
+            self.received = ReceivedChunks::new(u64::MAX);
         } else {
             self.abandon(now);
         }

@@ -356,7 +356,7 @@ fn dishonest_source_is_not_used_again() {
 #[test]
 fn decreasing_terms_across_ranges_drop_the_source() {
     let gap = Gap {
-        buffer_len: None,
+        buffer_len: u64::MAX,
         generation: world::generation(),
         have: Index(1_099),
         target: Index(3_000),

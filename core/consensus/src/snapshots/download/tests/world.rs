@@ -422,7 +422,7 @@ impl CatchUpSim {
             .collect();
         let leads = &sources[&peer(leader)];
         let gap = Gap {
-            buffer_len: Some(BUFFER_LEN),
+            buffer_len: BUFFER_LEN,
             generation: generation(),
             have: Index(have),
             target: leads.commit,
