@@ -325,7 +325,7 @@ fn stop(node: &mut Node, ledger: &mut Ledger, members: MemberBehavior, reason: &
         StopReason::Deleted => node.events = super::EventDisk::default(),
         StopReason::ShutDown => {}
         StopReason::Storage(error) => assert!(
-            node.disk.has_failed(),
+            node.disk.has_failed() || node.chunk_error.as_ref() == Some(error),
             "a node stops although its disk has not failed: {error}"
         ),
         StopReason::Snapshot(_)

@@ -155,6 +155,7 @@ impl Harness {
 
     /// Makes the next read of a chunk that `peer` has downloaded fail with `error`.
     pub fn fail_chunk(&mut self, peer: &PeerId, error: StorageError) {
+        self.node_mut(peer).chunk_error = Some(error.clone());
         *self.node_mut(peer).chunk_fault.lock().ignore_poison() = Some(error);
     }
 

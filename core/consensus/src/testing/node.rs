@@ -86,6 +86,8 @@ pub struct Node {
     /// The header of the snapshot that the node is writing.
     pub(super) staged: Option<SnapshotHeader>,
     pub(super) chunk_fault: super::jobs::ChunkFault,
+    /// The last error that a test has injected into the read of a chunk.
+    pub(super) chunk_error: Option<crate::storage::StorageError>,
     /// The status after the last step.
     pub seen: LastStatus,
     /// If set, the node has left the group, and this responder handles its messages.
