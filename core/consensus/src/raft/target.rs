@@ -57,6 +57,14 @@ pub(super) fn target(config: &Config, mut contenders: Vec<Contender>) -> Option<
         }
         // A durable group keeps its unreachable voters, because they store copies of the data.
         if config.storage == Storage::Durable {
+            // Liveness: an earlier incarnation of a reachable node has no copy, and cannot return.
+            let is_replaced = |it: &Contender| {
+                !it.is_reachable && reachable.iter().any(|other| other.peer == it.member.peer)
+            };
+            if contenders.iter().any(is_replaced) {
+                contenders.retain(|it| !is_replaced(it));
+                return self::target(config, contenders);
+            }
             return Some(assign_seats(config, with_one_leaver(contenders))).filter(has_majority);
         }
         // An in-memory member cannot be kept from shutting down, even if the group would lose its

@@ -148,6 +148,7 @@ scripts! {
         a_joint_configuration_needs_both_majorities
         a_leader_without_a_quorum_changes_no_voters
         a_member_is_not_ready_before_it_votes
+        a_replaced_incarnation_blocks_no_departure
         a_member_on_probation_is_not_ready
         a_probation_continues_after_a_transfer
         a_probation_continues_after_two_quick_transfers
