@@ -219,8 +219,12 @@ impl Script {
             .expect("the fault was recorded")
             .period
             .until = now;
-        self.sleep(FAILOVER).await;
         members.retain(|node| *node != fault.node);
+        // The steps of a world rarely write at the moment when another voter fails.
+        if self.run.setup.subject == Subject::Map {
+            self.send(members[0], async |process| process.write_once().await);
+        }
+        self.sleep(FAILOVER).await;
         self.audit(&members).await;
         self.journal().coverage.reach(MINORITY_FAILED);
     }

@@ -52,11 +52,13 @@ impl Journal {
         let (Some(fault), None) = (nearby.next(), nearby.next()) else {
             return false;
         };
-        let before = fault.period.from.minus(self.propagation());
+        let before = fault.period.from.minus(Duration::ZERO);
         let throughout = before.min(period.from).until(period.until);
         let healthy = self.writer_nodes(throughout);
         let ends_elsewhere = self.handles.iter().any(|it| {
-            self.process(it.process).node != fault.node && self.may_end_in(it, throughout)
+            it.role != HandleRole::Client
+                && self.process(it.process).node != fault.node
+                && self.may_end_in(it, throughout)
         });
         let is_slowed = self.setup.nodes.iter().any(|it| {
             matches!(
