@@ -36,8 +36,8 @@ impl Journal {
         Ok(call.result == CallResult::Succeeded)
     }
 
-    /// Returns whether the writer of `call` belongs to a healthy majority throughout `period`, while
-    /// a single other node has a fault.
+    /// Returns whether the writer of `call` belongs to a healthy majority throughout `period`,
+    /// while a single other node has a fault.
     pub(super) fn is_masked(&self, call: &CallRecord, period: Period) -> bool {
         let node = self.process(call.process).node;
         let is_writer = call.handle.is_some_and(|handle| {

@@ -65,7 +65,7 @@ impl SwitchTarget {
 pub(crate) struct DownloadedSwitch {
     pub(crate) target: SwitchTarget,
     pub(crate) downloaded: DownloadedSnapshot,
-    /// The same snapshot, with all of its chunks in memory.
+    /// A copy of the downloaded snapshot whose chunks are all in memory.
     pub(crate) in_memory: Arc<Snapshot>,
     /// The record of this member's generation, if the target was recovered from it.
     pub(crate) ancestor: Option<Ancestor>,
@@ -77,8 +77,8 @@ pub(crate) struct GenerationSwitch {
     download: Option<(SwitchTarget, CatchUp)>,
     /// The received chunks, including those that the download has moved to the store.
     ///
-    /// Liveness: a member that has left its generation cannot download a chunk again, so it must not
-    /// depend on reading one from its disk.
+    /// Liveness: a member that has left its generation cannot download a chunk again, so it must
+    /// not depend on reading one from its disk.
     chunks: BTreeMap<Digest, Bytes>,
 }
 

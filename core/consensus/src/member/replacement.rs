@@ -162,7 +162,7 @@ impl Replacement {
                 is_durable,
             ),
         };
-        // Safety: the capture would lack the writes of the corrupt snapshot and of the log after it,
+        // Safety: the capture would lack the writes of the corrupt snapshot and of the later log,
         // and this member may have their last copy.
         if let Some(damage) = self.former.applier.damage() {
             return Err(StopReason::Storage(damage.clone()));
