@@ -133,8 +133,8 @@ impl AdminCommand {
 pub(super) struct Argument(pub(super) u8);
 
 impl Argument {
-    /// Makes a freeze last 10 s.
-    pub(super) const LONG_FREEZE: Self = Self(62);
+    /// Makes a fault last 10 s.
+    pub(super) const LONG_FAULT: Self = Self(62);
     /// Makes the guest send `Forget` to node 0.
     pub(super) const FORGET_AT_MEMBER: Self = Self(17);
 

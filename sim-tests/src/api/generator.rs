@@ -126,6 +126,7 @@ fn setup(kind: WorldKind, subject: Subject, nodes: Option<usize>, dice: &mut Dic
         uses_turmoil: dice.percent(10),
         has_slow_disks: is_durable && dice.percent(20),
         lasting_fault,
+        guest_requires_tickets: guest == Some(Credential::Ticket) && dice.percent(30),
         ..WorldSetup::default()
     }
 }
@@ -231,14 +232,14 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
     let hurried_percent = dice.pick(&[0, 30, 70]);
     let short_lived_percent = dice.pick(&[0, 0, 40]);
     let interrupted_percent = dice.pick(&[0, 0, 25]);
+    let open = |node| WorldStep::new(node, StepAction::Group(GroupCall::OnlineWriter));
     let mut steps = Vec::new();
     // Random steps rarely give a group three voters, and a client needs a member.
     let is_client = |node: &usize| setup.nodes[*node] == NodeSettings::PrefersClient;
     if dice.percent(40) || (0..setup.nodes.len()).any(|node| is_client(&node)) {
-        let open = StepAction::Group(GroupCall::OnlineWriter);
         let members =
             (0..setup.nodes.len()).filter(|node| !setup.is_guest(*node) && !is_client(node));
-        steps.extend(members.map(|node| WorldStep::new(node, open)));
+        steps.extend(members.map(open));
     }
     let mut node = 0;
     for _ in 0..10 + dice.below(36) {
@@ -289,23 +290,35 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         steps.splice(position..position, [restart, forget]);
         steps.truncate(STEPS_MAX - 1);
     }
-    // The other steps of a guest matter most before this one.
-    if setup.guest.is_some() && dice.percent(40) {
+    // The other steps of a guest matter most before this one. A guest that requires tickets would
+    // become a member without a restart, but the oracles assume that a process stays a guest.
+    if setup.guest.is_some() && !setup.guest_requires_tickets && dice.percent(40) {
         let position = steps.len() - dice.below(steps.len() / 2);
         let admission = StepAction::Guest(GuestCall::ReceiveCredentials);
         steps.insert(position, WorldStep::new(setup.nodes.len() - 1, admission));
     }
-    // Random steps rarely call `forget` on a member that has noticed the loss of its quorum.
     if setup.guest.is_none() && dice.percent(3) {
-        let open = |node| WorldStep::new(node, StepAction::Group(GroupCall::OnlineWriter));
+        // Random steps rarely call `forget` on a member that has noticed the loss of its quorum.
         let freeze = WorldStep {
-            argument: Argument::LONG_FREEZE.0,
+            argument: Argument::LONG_FAULT.0,
             next_after_ms: Some(9_500),
             ..WorldStep::new(0, StepAction::Node(NodeAction::Freeze))
         };
         let forget = WorldStep::new(1, StepAction::Group(GroupCall::Forget));
         steps.splice(..0, [open(0), open(1), freeze, forget]);
-        steps.truncate(STEPS_MAX);
+    } else if setup.guest.is_none() && setup.nodes.len() >= 3 && dice.percent(5) {
+        // Nor do they crash the creator at the moment when the third writer comes online.
+        let crash = WorldStep {
+            argument: Argument::LONG_FAULT.0,
+            next_after_ms: Some(0),
+            ..WorldStep::new(0, StepAction::Node(NodeAction::Crash))
+        };
+        let write = WorldStep {
+            next_after_ms: Some(9_500),
+            ..WorldStep::new(1, usual_actions(setup.subject)[0])
+        };
+        steps.splice(..0, [open(0), open(1), open(2), crash, write]);
     }
+    steps.truncate(STEPS_MAX);
     steps
 }

@@ -243,7 +243,8 @@ impl AppProcess {
         } else {
             config.with_write_secret(write_key).persist_write_secret()
         };
-        if setup.protection == Protection::Tickets && !self.lacks(Credential::Ticket) {
+        let omits_requirement = self.lacks(Credential::Ticket) && !setup.guest_requires_tickets;
+        if setup.protection == Protection::Tickets && !omits_requirement {
             config = config.require_ticket(TicketPredicate::new(STAFF, |ticket, _| {
                 ticket.starts_with(b"staff")
             }));

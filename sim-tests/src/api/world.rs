@@ -35,6 +35,8 @@ pub(super) struct WorldSetup {
     pub(super) protection: Protection,
     /// The credential that the guest lacks, if there is a guest.
     pub(super) guest: Option<Credential>,
+    /// Whether a guest without a ticket requires tickets, so that its settings match the group's.
+    pub(super) guest_requires_tickets: bool,
     /// The mean one-way latency in milliseconds, or `None` for the simulator's default links.
     pub(super) latency_ms: Option<u64>,
     pub(super) has_jitter: bool,
