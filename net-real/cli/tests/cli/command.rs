@@ -60,10 +60,14 @@ impl Node {
     }
 
     pub(crate) fn signal(&self, signal: &str) {
-        let pid = self.pid().to_string();
-        let status = Command::new("kill").args([signal, &pid]).status().unwrap();
-        assert!(status.success());
+        send_signal(self.pid(), signal);
     }
+}
+
+pub(crate) fn send_signal(pid: u32, signal: &str) {
+    let pid = pid.to_string();
+    let status = Command::new("kill").args([signal, &pid]).status().unwrap();
+    assert!(status.success());
 }
 
 impl Drop for Node {
