@@ -15,7 +15,7 @@ use super::engine::{Completion, Script, host_name};
 use super::handles::{AppHandle, OpenRequest, TypedHandle};
 use super::journal::{Declaration, HandleRole, Method, Stamp};
 use super::process::AppProcess;
-use super::world::{NodeSettings, PermanentFault, Subject};
+use super::world::{PermanentFault, Subject};
 
 pub(super) const OPERATOR_NEEDED: &str = "an operator recovered the group or resolved a conflict";
 pub(super) const MINORITY_FAILED: &str = "the majority made progress during a lasting fault";
@@ -26,8 +26,6 @@ pub(super) const NOTHING_REMAINED: &str = "no task and no file of the group rema
 const RECREATED_WITHIN: Duration = Duration::from_secs(150);
 /// The time in which the calls of an audit must end. It includes the expiry of a lease.
 const AUDITED_WITHIN: Duration = Duration::from_secs(40);
-/// The probation of a demoted member, which is four election timeouts of 3 s, and one for the rest.
-const SLOW_PROBATION: Duration = Duration::from_secs(15);
 /// The argument with which `RemoveMany` removes the large values.
 const LARGE_VALUES: Argument = Argument(1);
 
@@ -145,15 +143,8 @@ impl Script {
         let excuse = self.journal().excuse_loss(start.until(start));
         let limit = if excuse.is_some() {
             RECREATED_WITHIN
-        } else if self
-            .journal()
-            .setup
-            .nodes
-            .contains(&NodeSettings::SlowElections)
-        {
-            FAILOVER.max(SLOW_PROBATION)
         } else {
-            FAILOVER
+            self.journal().probation()
         };
         let mut operator_turn = 0;
         while !self.journal().has_failed() {

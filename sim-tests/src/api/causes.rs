@@ -51,7 +51,7 @@ impl Journal {
         match &call.result {
             CallResult::Failed(failure) => self.check_failure(call, failure),
             _ if matches!(call.method, Method::OpenOnline | Method::Watch)
-                && call.period.length() > CATCH_UP =>
+                && call.period.length() > self.catch_up_limit(call) =>
             {
                 let period = call.period.until.minus(CATCH_UP).until(call.period.until);
                 self.check_unavailability(call, period).map_err(|()| {
@@ -63,6 +63,17 @@ impl Journal {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns the time in which `call` must catch up. A fault of its node can cause a demotion.
+    fn catch_up_limit(&self, call: &CallRecord) -> Duration {
+        let node = self.process(call.process).node;
+        let mut faults = self.faults.iter();
+        let has_failed = faults.any(|it| it.node == node && it.period.from < call.period.from);
+        if call.method == Method::OpenOnline && has_failed {
+            return self.probation();
+        }
+        CATCH_UP
     }
 
     /// Checks that a call of the application explains why a handle has stopped.

@@ -10,7 +10,7 @@ use super::journal::{
     CallRecord, CallResult, Declaration, FaultRecord, HandleIndex, HandleRecord, HandleRole,
     Journal, Method, Period, ProcessIndex, Stamp,
 };
-use super::world::{Credential, Subject};
+use super::world::{Credential, NodeSettings, Subject};
 
 /// The time after a fault in which it can still cause errors. A node replaces a dead connection
 /// after its idle timeout at the latest, and elections take less time.
@@ -99,6 +99,13 @@ impl Journal {
     /// Returns a bound on the time in which all healthy nodes learn of a committed command.
     pub(super) fn propagation(&self) -> Duration {
         Duration::from_secs(1) + 4 * self.setup.round_trip()
+    }
+
+    /// Returns the time in which a demoted member comes online. That takes four election timeouts
+    /// for its probation, and one for the rest.
+    pub(super) fn probation(&self) -> Duration {
+        let is_slow = self.setup.nodes.contains(&NodeSettings::SlowElections);
+        Duration::from_secs(5 * if is_slow { 3 } else { 2 })
     }
 
     /// Returns the time at which the application ended the member or the client of a handle.
