@@ -119,6 +119,8 @@ pub(crate) struct GroupMember {
     downloads: Downloads,
     /// The last entry for which the disk had no space.
     refused: Option<RefusedEntry>,
+    /// Whether the hellos announce that the offered snapshot does not fit.
+    awaits_space: bool,
     proposals: Proposals,
     clock: LogClock,
     rules: RulesProposal,
@@ -155,6 +157,7 @@ impl GroupMember {
             applier: Applier::new(replica, snapshot),
             downloads: Downloads::default(),
             refused: None,
+            awaits_space: false,
             proposals: Proposals::default(),
             clock: LogClock::new(node.options.counts_downtime),
             rules: RulesProposal::default(),
@@ -248,6 +251,12 @@ impl GroupMember {
         self.downloads.is_catching_up() || self.applier.unrestored().is_some()
     }
 
+    /// Returns the downloads of this generation's state, and of a state to switch to.
+    fn catch_ups(&self) -> impl Iterator<Item = &CatchUp> {
+        let catch_up = self.downloads.catch_up();
+        catch_up.into_iter().chain(self.switch.download())
+    }
+
     /// Returns whether the member must leave and rejoin, to replace a copy that fills its disk.
     pub(crate) fn must_rejoin(&self, ctx: &Context) -> bool {
         // Only a newer snapshot can replace the copy. If the member is caught up, the entry that
@@ -328,17 +337,12 @@ impl GroupMember {
 
     /// Adds the state of this member to the `status` of a node without a generation.
     pub(crate) fn describe<'a>(&'a self, node: &LocalNode, status: &mut Status<'a>) {
-        let downloads = self
-            .downloads
-            .catch_up()
-            .into_iter()
-            .chain(self.switch.download());
         status.role = self.raft.role();
         status.term = self.raft.term();
         status.leader = self.raft.leader();
         status.commit = self.raft.commit();
-        status.download_percent = downloads.clone().find_map(CatchUp::download_percent);
-        let oversized = downloads.filter_map(CatchUp::oversized_len);
+        status.download_percent = self.catch_ups().find_map(CatchUp::download_percent);
+        let oversized = self.catch_ups().filter_map(CatchUp::oversized_len);
         status.oversized_download = oversized
             .chain(self.downloads.oversized_len(&node.ctx))
             .chain(self.oversized_state_len(&node.ctx))
@@ -371,6 +375,17 @@ impl GroupMember {
 
     // ---- Announcements ----
 
+    /// Makes the hellos report a low disk while the offered snapshot does not fit.
+    ///
+    /// Liveness: the peers save a smaller snapshot only for a member that reports a lack of space.
+    /// The node's level does not show it, because the download has not taken any space.
+    fn announce_space(&mut self, now: Instant, node: &mut LocalNode) {
+        let awaits_space = self.catch_ups().any(|it| it.oversized_len().is_some());
+        if std::mem::replace(&mut self.awaits_space, awaits_space) != awaits_space {
+            node.handshakes.announce(now);
+        }
+    }
+
     pub(crate) fn send_due_hellos(&self, now: Instant, node: &mut LocalNode) {
         node.send_due_hellos(now, |node, id, hello: &mut Hello| {
             let ctx = &node.ctx;
@@ -384,6 +399,9 @@ impl GroupMember {
             hello.winner = applied.status.winner();
             hello.voter_names = voter_names(now, ctx, &self.raft, id);
             hello.clock = self.clock.report(now, node);
+            if self.awaits_space {
+                hello.disk = hello.disk.max(DiskLevel::Low);
+            }
         });
     }
 

@@ -31,6 +31,7 @@ impl GroupMember {
         }
         self.advance_generation(now, node)?;
         self.advance_downloads(now, node)?;
+        self.announce_space(now, node);
         loop {
             self.commit_and_apply(now, node)?;
             self.request_read_indexes(now, node);

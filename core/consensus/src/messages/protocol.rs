@@ -511,7 +511,7 @@ pub struct Hello {
     pub preference: LeadershipPreference,
     /// Whether the sender is starting, running or stopping.
     pub intent: Intent,
-    /// The space on the sender's disk.
+    /// The space on the sender's disk. It is at least low while a snapshot does not fit.
     pub disk: DiskLevel,
     /// The version of this hello, which increases whenever the sender's status changes. Each run
     /// starts at a random multiple of 2^32, so that different runs use different numbers.
