@@ -243,9 +243,11 @@ impl SnapshotDownload {
         mut requested: impl FnMut(PeerId, FetchTarget),
     ) -> DownloadStep {
         if let DownloadStage::Choosing { responses, until } = &self.stage {
-            let awaits_followers = until.is_some();
-            let Some(next) = choose(now, responses, awaits_followers, sources, &mut requested)
-            else {
+            let search = ManifestSearch {
+                awaits_followers: until.is_some(),
+                needs_leader: self.oversized_len.is_some(),
+            };
+            let Some(next) = choose(now, responses, search, sources, &mut requested) else {
                 return DownloadStep::Wait;
             };
             if let DownloadStage::Chunks { manifest, .. } = &next {
@@ -340,12 +342,22 @@ impl SnapshotDownload {
     }
 }
 
+/// The responses that the selection of a snapshot waits for.
+#[derive(Clone, Copy)]
+struct ManifestSearch {
+    awaits_followers: bool,
+    /// Whether the leader is asked even if a follower offers a snapshot.
+    ///
+    /// Liveness: a passive follower saves no smaller snapshot for a member that lacks space.
+    needs_leader: bool,
+}
+
 /// Requests manifests from the followers and then from the leader. Returns the next stage once it
 /// is decided.
 fn choose(
     now: Instant,
     responses: &BTreeMap<PeerId, Option<Manifest>>,
-    awaits_followers: bool,
+    search: ManifestSearch,
     sources: &mut Sources,
     requested: &mut impl FnMut(PeerId, FetchTarget),
 ) -> Option<DownloadStage> {
@@ -363,7 +375,7 @@ fn choose(
         let is_open = sources
             .usable(leader)
             .any(|(peer, _)| !responses.contains_key(&peer));
-        if is_open && (awaits_followers || leader) {
+        if is_open && (search.awaits_followers || leader) {
             return None;
         }
         let best = responses
@@ -371,7 +383,7 @@ fn choose(
             .filter(|(peer, _)| sources.is_trusted(peer))
             .filter_map(|(_, manifest)| manifest.as_ref())
             .max_by_key(|manifest| manifest.position.index);
-        if let Some(best) = best {
+        if let Some(best) = best.filter(|_| leader || !search.needs_leader) {
             let has_it = |answer: &Option<Manifest>| answer.as_ref() == Some(best);
             return Some(DownloadStage::Chunks {
                 manifest: best.clone(),
