@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::super::sources::Sources;
+use super::super::sources::{FetchTarget, Sources};
 use super::super::transfer::SnapshotDownload;
 use super::world::{at, config, generation, member, peer, snapshot};
 use crate::ids::Index;
@@ -61,6 +61,28 @@ fn abandoned_after(
         received += chunk.len() as u64;
     }
     None
+}
+
+#[test]
+fn the_leader_is_asked_if_the_snapshot_of_a_follower_has_not_fitted() {
+    let offered = snapshot(9, 1, None).manifest;
+    let asked_peers = |oversized_len| {
+        let mut sources = Sources::new(peer(1), &config());
+        sources.set(&[(member(1), Index(9)), (member(2), Index(9))], peer(1));
+        let mut download = SnapshotDownload::new(true, 1 << 20);
+        download.oversized_len = oversized_len;
+        download.begin(at(1));
+        download
+            .manifest(peer(2), Some(offered.clone()), generation(), Index(0))
+            .unwrap();
+        let mut asked = Vec::new();
+        download.pump(at(0), Index(0), &mut sources, |peer, target| {
+            asked.extend((target == FetchTarget::Manifest).then_some(peer));
+        });
+        asked
+    };
+    assert_eq!(asked_peers(None), []);
+    assert_eq!(asked_peers(Some(offered.len)), [peer(1)]);
 }
 
 proptest! {
