@@ -51,6 +51,17 @@ impl Script {
         goal: &'static str,
         errand: impl AsyncFn(&AppProcess) -> Result<(), Error> + Clone + 'static,
     ) {
+        self.on_each_within(AUDITED_WITHIN, nodes, goal, errand)
+            .await;
+    }
+
+    async fn on_each_within(
+        &self,
+        limit: Duration,
+        nodes: &[usize],
+        goal: &'static str,
+        errand: impl AsyncFn(&AppProcess) -> Result<(), Error> + Clone + 'static,
+    ) {
         let start = |node: &usize| {
             let errand = errand.clone();
             self.send(*node, async move |process| {
@@ -63,7 +74,7 @@ impl Script {
         };
         let running: Vec<Completion> = nodes.iter().map(start).collect();
         if !self
-            .wait(AUDITED_WITHIN, || running.iter().all(Completion::is_done))
+            .wait(limit, || running.iter().all(Completion::is_done))
             .await
         {
             self.journal().time_out(format!(
@@ -248,7 +259,14 @@ impl Script {
             self.on_each(members, "leave the group", AppProcess::leave_all)
                 .await;
         }
-        self.on_each(members, "end the tasks of the group", async |process| {
+        // A client of leases tries to release its keys, even if the last member has just left.
+        let mut limit = AUDITED_WITHIN;
+        if self.run.setup.subject != Subject::Map {
+            let nodes = self.run.setup.nodes.iter();
+            limit = nodes.fold(limit, |limit, node| limit.max(4 * node.command_timeout()));
+        }
+        let goal = "end the tasks of the group";
+        self.on_each_within(limit, members, goal, async |process| {
             process.handles.take();
             let network = &process.network;
             while !network.groups().joined().is_empty()

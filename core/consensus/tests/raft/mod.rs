@@ -130,6 +130,7 @@ scripts! {
         a_large_snapshot_is_encoded_and_downloaded_in_parts
         a_member_acknowledges_entries_while_a_restore_is_deferred
         a_member_votes_and_replicates_while_apply_is_deferred
+        a_member_without_space_receives_a_newer_snapshot
         a_recovering_member_ignores_its_old_generation
         a_restore_reports_its_calls_before_the_member_stops
         a_switch_waits_for_its_backup

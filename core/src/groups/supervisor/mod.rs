@@ -260,6 +260,11 @@ impl Member {
         self.phase == Phase::Running && self.copy == CopyState::Empty && !self.is_open()
     }
 
+    /// Returns whether a request to leave or abandon the group is in progress.
+    fn is_departing(&self) -> bool {
+        self.closing.iter().any(|id| !self.handles.contains_key(id))
+    }
+
     /// Returns whether the member is running, and has data on the disk.
     fn is_stored(&self) -> bool {
         let is_durable = self.settings.config.storage == Storage::Durable;
@@ -562,7 +567,9 @@ impl MemberSupervisor {
                 self.members.remove(&group);
                 self.outputs.push_back((group, Output::ClearFailure));
             }
-            Some(member) if member.phase == Phase::Running && member.closing.is_empty() => {
+            // Liveness: do not wait for a dropped handle. Without a quorum, a set of leases tries
+            // to release its keys for minutes.
+            Some(member) if member.phase == Phase::Running && !member.is_departing() => {
                 if member.copy == CopyState::Empty {
                     return Some(Decision::Absent);
                 }
