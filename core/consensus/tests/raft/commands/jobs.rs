@@ -72,7 +72,8 @@ impl Interpreter {
     /// `corrupt NODE log|snapshot` reports damage to a running node. `space NODE LEVEL` sets the
     /// level of a node's disk. With `tight`, snapshots need a turn, which `turn` grants, and with
     /// `none`, no snapshot fits. With `filled`, one fits only instead of the node's copy. With
-    /// `small`, a leader has room for one unsettled entry.
+    /// `small`, a leader has room for one unsettled entry. With `scarce`, the level is normal, but
+    /// only a few bytes are free.
     /// `damaged NODES` shows what the nodes know about their damage.
     pub(super) fn storage(&mut self, command: &str, words: &[&str]) -> CommandResult {
         if command == "damaged" {
@@ -119,6 +120,13 @@ impl Interpreter {
                 if *what == "none" {
                     limits.disk.free = 0;
                 }
+                Input::Limits(limits)
+            }
+            ("space", "scarce") => {
+                let mut limits = NodeLimits::default();
+                limits.disk.free = 8;
+                limits.disk.spare = 8;
+                limits.disk.reserve = 0;
                 Input::Limits(limits)
             }
             ("space", "small") => {
