@@ -21,6 +21,9 @@ use crate::store::records::{FileId, FileKind, HEADER_LEN, RecordReader};
 /// The default size in bytes at which a read takes no further batch.
 pub(crate) const READ_LEN: usize = 1 << 20;
 
+/// The maximum number of files from which one read takes events, which bounds its duration.
+const READ_FILES_MAX: usize = 16;
+
 /// The number of bytes between two positions in the index of a file.
 const INDEX_INTERVAL: u64 = 64 << 10;
 
@@ -227,6 +230,35 @@ pub(crate) fn covering(
 pub(super) fn position_after(files: &im::Vector<EventFile>, offset: u64) -> usize {
     let order = |file: &EventFile| file.range.first.cmp(&offset).then(std::cmp::Ordering::Less);
     files.binary_search_by(order).unwrap_or_else(|index| index)
+}
+
+/// Like [`read_range`], but continues in the following files.
+///
+/// Liveness: a short age limit produces tiny files, and a member that copies events needs a round
+/// trip for each read. It could otherwise copy them hardly faster than the group emits them.
+pub(crate) fn read_across_files(
+    disk: &dyn Disk,
+    files: &im::Vector<EventFile>,
+    mut range: EventRange,
+    len_max: usize,
+) -> io::Result<FileRead> {
+    let mut batches = Vec::new();
+    let mut len = 0;
+    for _ in 0..READ_FILES_MAX {
+        let read = match read_range(disk, files, &mut None, range, len_max - len) {
+            Ok(FileRead::Events(read)) => read,
+            failure if batches.is_empty() => return failure,
+            // The next read begins at the failure, and reports it.
+            _ => break,
+        };
+        range.first = read.last().map_or(range.end, EventBatch::end);
+        len += read.iter().map(EventBatch::len_in_memory).sum::<usize>();
+        batches.extend(read);
+        if range.first >= range.end || len >= len_max {
+            break;
+        }
+    }
+    Ok(FileRead::Events(batches))
 }
 
 /// Reads the first events of `range`, until they have a size of `len_max` bytes.

@@ -14,7 +14,7 @@ use smalti_consensus::event_log::{
 use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
 use crate::store::events::budget::EventBudget;
-use crate::store::events::file::{EventFile, FileRead, READ_LEN, covering, read_range};
+use crate::store::events::file::{EventFile, FileRead, READ_LEN, covering, read_across_files};
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
@@ -227,13 +227,7 @@ impl EventStore {
         let disk = self.disk.clone();
         let read = self.reads.run("read events", move || {
             let _permit = permit;
-            Some(read_range(
-                &*disk.upgrade()?,
-                &files,
-                &mut None,
-                range,
-                len_max,
-            ))
+            Some(read_across_files(&*disk.upgrade()?, &files, range, len_max))
         });
         let read = read.await??;
         let read = read.inspect_err(|error| {

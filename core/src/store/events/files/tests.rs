@@ -9,6 +9,7 @@ use smalti_consensus::application::Effects;
 use smalti_consensus::event_log::{EventEpoch, EventLineage};
 use smalti_consensus::ids::{Index, Term};
 
+use super::super::file::read_across_files;
 use super::super::memory_disk::MemoryDisk;
 use super::*;
 
@@ -118,6 +119,25 @@ fn a_read_reports_all_events_of_a_damaged_record_that_no_other_file_has() {
     files.write(&write).unwrap();
     assert_eq!(read(&files, range(OURS, 3, 4)), missing(3, 5));
     assert_eq!(read(&files, range(OURS, 7, 8)), missing(6, 8));
+}
+
+#[test]
+fn a_read_continues_in_the_next_files_until_a_gap_or_its_limit() {
+    let disk = Arc::default();
+    // Each run starts a file.
+    for offsets in [0..2, 2..4, 4..6, 7..9] {
+        let write = write_of(OURS, batches(OURS, offsets));
+        open(&disk).0.write(&write).unwrap();
+    }
+    let (files, _) = open(&disk);
+    assert_eq!(files.files.len(), 4);
+    let read = |first, len_max| {
+        read_across_files(&*files.disk, &files.files, range(OURS, first, 9), len_max).unwrap()
+    };
+    assert_eq!(read(1, READ_LEN), FileRead::Events(batches(OURS, 1..6)));
+    assert_eq!(read(6, READ_LEN), FileRead::Missing(range(OURS, 6, 7)));
+    let three = 3 * batch(OURS, 0, &0_u64).len_in_memory();
+    assert_eq!(read(1, three), FileRead::Events(batches(OURS, 1..4)));
 }
 
 #[test]
