@@ -125,6 +125,19 @@ mod tests {
     }
 
     #[test]
+    fn a_confirmed_read_waits_for_a_replica_that_lags() {
+        let mut readiness = ReadinessCheck::default();
+        let mut reads = PendingReads::new(0);
+        let current = Some(leadership(1));
+        assert!(readiness.update(NOW, current, &mut reads, TIMEOUT));
+        reads.set_read_index(0, Index(5));
+        let later = NOW + 100 * TIMEOUT;
+        reads.expire(later, &mut VecDeque::new());
+        assert!(!readiness.update(later, current, &mut reads, TIMEOUT));
+        assert_eq!(reads.poll_ready(Index(5)), Some(ReadOrigin::Readiness));
+    }
+
+    #[test]
     fn a_read_that_times_out_is_repeated_and_not_reported() {
         let mut readiness = ReadinessCheck::default();
         let mut reads = PendingReads::new(0);

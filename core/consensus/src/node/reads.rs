@@ -196,6 +196,9 @@ impl PendingReads {
         while let Some((deadline, number)) = self.deadlines.front().copied() {
             match self.pending.get(&number) {
                 Some(_) if deadline > now => break,
+                // Liveness: a new read would get a higher index, so a member that lags by more than
+                // the timeout would never become ready.
+                Some(read) if read.index.is_some() && read.origin == ReadOrigin::Readiness => {}
                 Some(read) if read.index.is_some() => {
                     self.lagging.insert((read.waits_until, number));
                 }
