@@ -20,6 +20,8 @@ pub(crate) struct Log {
     /// appended.
     configurations: Vec<(Index, Arc<Configuration>)>,
     none: Arc<Configuration>,
+    /// Whether the store still has entries at or below the base, from before a restart.
+    has_stored_prefix: bool,
 }
 
 impl Log {
@@ -49,7 +51,14 @@ impl Log {
         for entry in entries {
             log.append(entry);
         }
+        let first = recovered.entries.first();
+        log.has_stored_prefix = first.is_some_and(|it| it.index <= log.base.index);
         log
+    }
+
+    /// Returns whether a compaction through the base would free space in the store.
+    pub(crate) const fn has_stored_prefix(&self) -> bool {
+        self.has_stored_prefix
     }
 
     /// Returns the position of the last compacted entry.
@@ -175,6 +184,7 @@ impl Log {
 
     /// Drops the entry at `through` and all before it. A snapshot must cover them.
     pub(crate) fn compact_through(&mut self, through: Index) {
+        self.has_stored_prefix = false;
         while let Some(first) = self.entries.front()
             && first.index <= through
         {

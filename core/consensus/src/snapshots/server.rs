@@ -587,6 +587,11 @@ impl SnapshotServer {
         if covered == Index::ZERO || ctx.disk.is_deferred() {
             return;
         }
+        // Liveness: a member that waits for the space to download a snapshot takes none, so no
+        // later compaction would remove these entries. Until then, they can replace a damaged one.
+        if ctx.limits.disk.is_tight() && raft.log().has_stored_prefix() {
+            raft.compact_through(ctx, raft.log().base().index);
+        }
         let log = raft.log();
         let distance = self.distance(ctx);
         let sizes = if ctx.limits.disk.is_tight() {

@@ -173,7 +173,9 @@ impl Interpreter {
                 })
             }
             "manual" | "automatic" | "create" | "confirm" => self.creation(name, &words),
-            "status" | "log" | "state" | "voters" | "ready" | "disk" => self.show(name, &words),
+            "status" | "log" | "state" | "voters" | "ready" | "disk" | "stored" => {
+                self.show(name, &words)
+            }
             _ => Err(format!("unknown command {name}")),
         }
     }
@@ -592,12 +594,19 @@ impl Interpreter {
             let mut names = std::mem::take(&mut this.cluster.hooks.names);
             let line = match subject {
                 "disk" => this.describe_disk(node),
+                "stored" => this.describe_stored_entries(node),
                 _ => this.describe_member(subject, node, &mut names),
             };
             this.cluster.hooks.names = names;
             this.cluster.hooks.line(Detail::All, &line);
             Ok(())
         })
+    }
+
+    fn describe_stored_entries(&self, node: usize) -> String {
+        let recovered = self.cluster.node(node).disk.image.recovered();
+        let count = recovered.map_or(0, |it| it.entries.len());
+        format!("{} stores {count} entries", name(node))
     }
 
     fn describe_disk(&self, node: usize) -> String {

@@ -349,6 +349,7 @@ scripts! {
         a_store_rolled_back_to_an_earlier_boot
         the_leader_counts_itself_once_its_own_write_is_durable
         the_log_is_dropped_only_below_a_durable_snapshot
+        low_space_compacts_the_log_of_an_earlier_run
         truncation_by_a_later_leader_is_not_a_rollback
     }
 }
