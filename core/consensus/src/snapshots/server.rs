@@ -588,7 +588,8 @@ impl SnapshotServer {
             return;
         }
         // Liveness: a member that waits for the space to download a snapshot takes none, so no
-        // later compaction would remove these entries. Until then, they can replace a damaged one.
+        // later compaction would remove these entries. They stay while there is space, because a
+        // complete log can replace a damaged snapshot.
         if ctx.limits.disk.is_tight() && raft.log().has_stored_prefix() {
             raft.compact_through(ctx, raft.log().base().index);
         }
