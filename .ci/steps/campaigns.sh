@@ -17,6 +17,7 @@ campaign() {
     done
     # Only every third seed of this scenario has packet faults without churn.
     "$FAST/campaign" run discovery-churn --seeds 4..12
+    "$FAST/campaign" run streams-crowd --seeds 0..1
     "$FAST/campaign" run raft-chaos --seeds 0..30
     # With fewer seeds, a campaign does not check its required coverage points.
     "$FAST/campaign" run raft-small --seeds 0..1000

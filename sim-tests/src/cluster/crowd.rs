@@ -12,7 +12,7 @@ use smalti_core::streams::UnsubscribeReason;
 use smalti_core::streams::{ProducerEvent, Raw};
 use smalti_core::{Consumer, Network};
 use smalti_sim::rng::{Streams, below};
-use smalti_sim::{AppResult, Control, Simulation};
+use smalti_sim::{AppResult, Control, Simulation, sleep};
 
 use super::{Findings, HOSTS, name, observe};
 use crate::{Nodes, Options, Outcome, Scenario};
@@ -29,6 +29,10 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// An upper bound of the unread bytes that the transport and the queues accept for one consumer.
 /// Its channel buffers one window before it is paused, and another window can be in flight then.
 const IN_FLIGHT_MAX: usize = 2 * STREAM_WINDOW as usize + (512 << 10);
+
+/// The pause before the last message. A consumer counts as stopped after 10 s, and the next message
+/// then disconnects it.
+const PAUSE: Duration = Duration::from_secs(20);
 
 /// The interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -133,6 +137,9 @@ async fn produce(
         for number in 0..load.messages {
             let mut message = number.to_le_bytes().to_vec();
             message.resize(load.len, number as u8);
+            if number + 1 == load.messages {
+                sleep(PAUSE).await;
+            }
             producer.send(Raw::from(message)).await?;
         }
         std::future::pending::<AppResult>().await
