@@ -121,7 +121,11 @@ impl DepartedMember {
             Message::Hello(hello) if hello.leader.is_some() || envelope.generation.is_none() => {
                 DepartedReply::Unbond
             }
-            Message::Hello(hello) if hello.awaits_ack => self.reply(envelope, self.hello(hello)),
+            // Liveness: a delayed hello may have made the sender expect an earlier incarnation. The
+            // sender then drops all answers until it receives another hello.
+            Message::Hello(hello) if hello.awaits_ack || envelope.to != Some(self.me) => {
+                self.reply(envelope, self.hello(hello))
+            }
             Message::Recovery(inquiry) => match **inquiry {
                 ProbeMessage::Request { of, round, .. } => {
                     self.reply(envelope, self.answer(of, round))

@@ -259,6 +259,7 @@ scripts! {
         a_creator_crashes_during_recovery
         a_new_generation_that_lost_its_other_voters_is_recovered
         a_group_recovers_from_the_loss_of_its_majority
+        a_late_hello_does_not_hide_a_departure
         a_late_node_is_no_proof_and_creates_nothing
         a_leaving_creator_waits_for_the_other_survivors
         recovery_does_not_wait_for_an_unelectable_learner
