@@ -94,6 +94,7 @@ fn with_one_leaver(mut contenders: Vec<Contender>) -> Vec<Contender> {
 /// so the result is stable.
 fn assign_seats(config: &Config, mut contenders: Vec<Contender>) -> BTreeSet<Member> {
     let size = size(config, &contenders);
+    rank_absent_voters_as_failed(&mut contenders);
     let mut seats_of_zone: BTreeMap<Option<Zone>, usize> = BTreeMap::new();
     let mut seated = BTreeSet::new();
     while seated.len() < size {
@@ -110,6 +111,22 @@ fn assign_seats(config: &Config, mut contenders: Vec<Contender>) -> BTreeSet<Mem
         seated.insert(next.member);
     }
     seated
+}
+
+/// Ends the grace period of the unreachable voters if a reachable voter is stopping.
+///
+/// Liveness: the stopping voter retains its copy, whereas an unreachable one may have lost it. If
+/// the stopping voter lost its seat instead, its restart could not restore the quorum.
+fn rank_absent_voters_as_failed(contenders: &mut [Contender]) {
+    let is_stopping = |it: &Contender| it.rank == Rank::Stopping && it.is_reachable;
+    if !contenders.iter().any(is_stopping) {
+        return;
+    }
+    for contender in contenders {
+        if contender.rank == Rank::Voter && !contender.is_reachable {
+            contender.rank = Rank::Failed;
+        }
+    }
 }
 
 /// Returns the number of seats.
@@ -235,6 +252,11 @@ mod tests {
             ("VVVsS", "VVV"),
             ("SSSLLL", "LLL"),
             ("VSS", "VSS"),
+            ("VvSL", "VSL"),
+            ("VvSP", "VSP"),
+            ("VvSLL", "VLL"),
+            ("VVVvS", "VVVvS"),
+            ("VVVvSL", "VVVSL"),
             ("VVG", "VV"),
             ("VVGL", "VVL"),
             ("VvVVG", "VVV"),

@@ -162,6 +162,7 @@ scripts! {
         a_sole_voter_asks_its_readers_before_it_refuses_to_leave
         a_sole_voter_may_forget_a_joint_configuration
         a_stale_incarnation_does_not_remove_its_successor
+        a_stopping_voter_keeps_its_seat_while_another_is_down
         a_successor_by_name_replaces_a_voter
         a_voter_that_becomes_an_observer_loses_its_vote
         a_voter_that_returns_before_its_removal_stays
