@@ -94,7 +94,7 @@ fn with_one_leaver(mut contenders: Vec<Contender>) -> Vec<Contender> {
 /// so the result is stable.
 fn assign_seats(config: &Config, mut contenders: Vec<Contender>) -> BTreeSet<Member> {
     let size = size(config, &contenders);
-    rank_absent_voters_as_failed(&mut contenders);
+    rank_absent_voters_as_failed(&mut contenders, size);
     let mut seats_of_zone: BTreeMap<Option<Zone>, usize> = BTreeMap::new();
     let mut seated = BTreeSet::new();
     while seated.len() < size {
@@ -117,9 +117,11 @@ fn assign_seats(config: &Config, mut contenders: Vec<Contender>) -> BTreeSet<Mem
 ///
 /// Liveness: the stopping voter retains its copy, whereas an unreachable one may have lost it. If
 /// the stopping voter lost its seat instead, its restart could not restore the quorum.
-fn rank_absent_voters_as_failed(contenders: &mut [Contender]) {
-    let is_stopping = |it: &Contender| it.rank == Rank::Stopping && it.is_reachable;
-    if !contenders.iter().any(is_stopping) {
+fn rank_absent_voters_as_failed(contenders: &mut [Contender], seats: usize) {
+    let reachable = || contenders.iter().filter(|it| it.is_reachable);
+    // Liveness: the stopping voters may never return, so the others must have a majority.
+    let staying = reachable().filter(|it| it.rank < Rank::Stopping).count();
+    if 2 * staying <= seats || !reachable().any(|it| it.rank == Rank::Stopping) {
         return;
     }
     for contender in contenders {
@@ -257,6 +259,8 @@ mod tests {
             ("VvSLL", "VLL"),
             ("VVVvS", "VVVvS"),
             ("VVVvSL", "VVVSL"),
+            ("VvSSS", "VvS"),
+            ("vSSL", "vSL"),
             ("VVG", "VV"),
             ("VVGL", "VVL"),
             ("VvVVG", "VVV"),
@@ -284,6 +288,11 @@ mod tests {
             let seated = seated(Storage::Durable, contenders);
             assert_eq!(seated.as_deref(), expected, "{contenders}");
         }
+    }
+
+    #[test]
+    fn stopping_voters_do_not_displace_a_majority_that_is_briefly_unreachable() {
+        assert_eq!(seated(Storage::Durable, "VvvSS"), None);
     }
 
     #[test]
