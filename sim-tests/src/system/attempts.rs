@@ -98,6 +98,8 @@ struct PendingAttempt {
     role: ActorRole,
     host: NodeIndex,
     began: Duration,
+    /// The latest time at which the timeout may have started.
+    timed_since: Duration,
 }
 
 #[derive(Default)]
@@ -134,7 +136,7 @@ impl PendingAttempt {
         let now = run.elapsed();
         let contract = run.contract();
         let command_timeout = run.setup.effective_command_timeout();
-        let mut since = self.began.max(contract.stalled_at(self.host, now));
+        let mut since = self.timed_since.max(contract.stalled_at(self.host, now));
         let limit = match (self.kind.limit, self.role) {
             (TimeLimit::Command(timeout), _) => 2 * timeout.unwrap_or(command_timeout),
             (TimeLimit::Query, ActorRole::Member) => QUERY_TIMEOUT.max(command_timeout),
@@ -208,6 +210,7 @@ impl<'a> Actor<'a> {
             role: self.role,
             host: host_index(self.replica.name()),
             began: self.run.elapsed(),
+            timed_since: self.run.elapsed(),
         };
         ledger.pending.borrow_mut().insert(id, pending);
         if kind.is_recurring {
@@ -218,6 +221,18 @@ impl<'a> Actor<'a> {
             actor: self,
             id,
             pending,
+        }
+    }
+
+    /// Records that a result of over 32 KiB may have arrived, which restarts the timeouts of a
+    /// client's pending `reads`.
+    pub(super) fn record_long_result(self, reads: &[OperationKind]) {
+        let host = host_index(self.replica.name());
+        for attempt in self.run.attempts.pending.borrow_mut().values_mut() {
+            let is_client = self.role == ActorRole::Client && attempt.role == ActorRole::Client;
+            if is_client && attempt.host == host && reads.contains(&attempt.kind) {
+                attempt.timed_since = self.run.elapsed();
+            }
         }
     }
 
@@ -313,7 +328,7 @@ impl Attempt<'_> {
         let run = self.actor.run;
         let PendingAttempt { kind, began, .. } = self.pending;
         tracing::debug!(operation = kind.name, took = ?run.elapsed() - began, "operation ends");
-        self.pending.check_duration(run);
+        run.attempts.pending.borrow()[&self.id].check_duration(run);
         let dependency = match kind.limit {
             TimeLimit::Call(_) => Dependency::Connection,
             _ => Dependency::Group,

@@ -30,6 +30,8 @@ use crate::values::Payload;
 
 const MAP: &str = "map";
 const REGISTERS: u64 = 3;
+/// The number of log entries whose changes can exceed 32 KiB. No write has more than 512 bytes.
+const LONG_RESULT_ENTRIES: u64 = 64;
 
 const WRITE: OperationKind = OperationKind::command("write to the map");
 const UPDATE: OperationKind = OperationKind::command("update of the map");
@@ -370,6 +372,7 @@ impl MapWorkload {
     /// after a restart of the process.
     async fn watch(
         &self,
+        actor: Actor<'_>,
         name: &str,
         start: impl Fn(Option<Version>) -> Watch<MapChange<MapKey, Payload>>,
     ) -> Failure {
@@ -377,7 +380,10 @@ impl MapWorkload {
             let mut watch = start(self.watched_version(name));
             for _ in 0..=self.run.roll(16) {
                 match watch.next().await.ok_or("the watch has ended")? {
-                    Ok(changed) => self.record_change(name, changed),
+                    Ok(changed) => {
+                        self.record_backlog(actor, changed.version);
+                        self.record_change(name, changed);
+                    }
                     Err(lagged) => {
                         let mut contents = PlainMap::new();
                         apply(&mut contents, lagged.contents);
@@ -393,6 +399,7 @@ impl MapWorkload {
     /// Brings the cache of a range up to the versions of strong reads, and compares it with them.
     async fn catch_up(
         &self,
+        actor: Actor<'_>,
         name: &str,
         start: impl Fn(MapRange) -> Watch<MapChange<MapKey, Payload>>,
         read: impl AsyncFn() -> MapRead,
@@ -421,6 +428,7 @@ impl MapWorkload {
                     match next {
                         Ok(changed) => {
                             assert!(!exceeds(changed.version), "a watch passes its target");
+                            self.record_backlog(actor, changed.version);
                             apply(&mut cache, changed.changes);
                         }
                         Err(lagged) => {
@@ -458,6 +466,16 @@ impl MapWorkload {
         self.record_contents(*version, contents);
     }
 
+    /// Records a long result if a watch has yielded a `version` that is far behind the group.
+    fn record_backlog(&self, actor: Actor<'_>, version: Version) {
+        let Version { generation, index } = version;
+        let far = Index(index.0 + LONG_RESULT_ENTRIES);
+        let later = (generation, far)..=(generation, Index(u64::MAX));
+        if self.versions.borrow().range(later).next().is_some() {
+            actor.record_long_result(&[READ, GET]);
+        }
+    }
+
     fn record_lag(&self, name: &str, version: Option<Version>, contents: PlainMap) {
         reached("a watch lagged");
         assert!(
@@ -480,11 +498,12 @@ impl MapWorkload {
             (opening(replica, builder.online_reader()).await?, None)
         };
         let watch_range = |keys| map.watch_range(keys, None);
-        let read = async || read_member(self.run.member(replica), &map).await;
+        let actor = self.run.member(replica);
+        let read = async || read_member(actor, &map).await;
         select! {
             failure = self.operate(replica, &map, writer.as_ref()) => failure,
-            failure = self.watch(replica.name(), |since| map.watch(since)) => failure,
-            failure = self.catch_up(replica.name(), watch_range, read) => failure,
+            failure = self.watch(actor, replica.name(), |since| map.watch(since)) => failure,
+            failure = self.catch_up(actor, replica.name(), watch_range, read) => failure,
         }
     }
 
@@ -503,8 +522,8 @@ impl MapWorkload {
         let read = async || read_client(actor, &map).await;
         select! {
             failure = self.operate_as_client(actor, &name, &map) => failure,
-            failure = self.watch(&name, |since| map.watch(since)) => failure,
-            failure = self.catch_up(&name, watch_range, read) => failure,
+            failure = self.watch(actor, &name, |since| map.watch(since)) => failure,
+            failure = self.catch_up(actor, &name, watch_range, read) => failure,
         }
     }
 }
