@@ -262,38 +262,55 @@ impl Journal {
         let matters =
             |fault: &&FaultRecord| !self.setup.is_guest(fault.node) || self.admitted.is_some();
         let faults = self.faults.iter().filter(matters);
-        faults.map(|fault| fault.period.extended(self.creation_delay(fault) + FAILOVER))
+        faults.flat_map(|fault| {
+            let outage = fault.period.extended(self.creation_delay(fault));
+            let periods = [outage].into_iter().chain(self.blocked_creation(fault));
+            periods.map(|period| period.extended(FAILOVER))
+        })
     }
 
-    /// Returns the time after `fault` in which the bootstrap peer permits no creation of the group.
+    /// Returns the time after `fault` in which a bootstrap peer without a table creates no group.
     fn creation_delay(&self, fault: &FaultRecord) -> Duration {
-        let has_restarted = matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash);
-        if !has_restarted || fault.node != 0 {
-            return Duration::ZERO;
-        }
         // A peer stores its table only once a node has used it.
         let was_used = self.handles.iter().any(|it| it.online < fault.period.from);
-        let lacks_table = self.setup.is_diskless || !was_used;
-        // A node repeats its leave message once it has reconnected, unless it stops first.
-        let misses_leave = |it: &HandleRecord| {
-            let end = self.end_of_member(it);
-            let down = fault.period.extended(self.propagation());
-            let stopped = self.process(it.process).stopped;
-            it.role != HandleRole::Client
-                && it.online < end
-                && self.process(it.process).node != fault.node
-                && down.contains(end.until(end))
-                && down.extended(FAILOVER).contains(stopped.until(stopped))
-                && !self.has_writer(end.until(end))
-        };
-        let has_stale_table = !self.setup.is_diskless && !self.setup.is_durable;
-        if has_stale_table && self.handles.iter().any(misses_leave) {
-            REGISTRATION_TTL
-        } else if lacks_table {
+        if restarts_bootstrap_peer(fault) && (self.setup.is_diskless || !was_used) {
             BOOTSTRAP_WAIT
         } else {
             Duration::ZERO
         }
+    }
+
+    /// Returns the period in which an in-memory group has ended and cannot be created again,
+    /// because the bootstrap peer has missed the shutdown of a member during `fault`.
+    fn blocked_creation(&self, fault: &FaultRecord) -> Option<Period> {
+        if !restarts_bootstrap_peer(fault) || self.setup.is_diskless || self.setup.is_durable {
+            return None;
+        }
+        // A node repeats its leave message once it has reconnected, unless it stops first.
+        let missed_leave = |it: &HandleRecord| {
+            let end = self.end_of_member(it);
+            let down = fault.period.extended(self.propagation());
+            let stopped = self.process(it.process).stopped;
+            let is_missed = it.role != HandleRole::Client
+                && it.online < end
+                && self.process(it.process).node != fault.node
+                && down.contains(end.until(end))
+                && down.extended(FAILOVER).contains(stopped.until(stopped));
+            is_missed.then_some(end)
+        };
+        let missed = || self.handles.iter().filter_map(missed_leave);
+        let mut stale = missed().min()?.until(fault.period.until);
+        // The peer does not store the age of a registration, so each restart renews it.
+        for restart in self.faults.iter().filter(|it| restarts_bootstrap_peer(it)) {
+            if stale.extended(REGISTRATION_TTL).overlaps(restart.period) {
+                stale.until = stale.until.max(restart.period.until);
+            }
+        }
+        let stale = stale.extended(REGISTRATION_TTL);
+        let ends = missed().chain(self.writers().map(|writer| writer.period.until));
+        let is_last =
+            |end: &Stamp| stale.contains(end.until(*end)) && !self.has_writer(end.until(*end));
+        Some(ends.filter(is_last).min()?.until(stale.until))
     }
 
     pub(super) fn is_disturbed(&self, period: Period) -> bool {
@@ -407,6 +424,10 @@ impl Journal {
             process.hosts_since < at || self.handles.iter().any(is_member)
         })
     }
+}
+
+const fn restarts_bootstrap_peer(fault: &FaultRecord) -> bool {
+    fault.node == 0 && matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash)
 }
 
 struct OnlineWriter {
