@@ -240,11 +240,16 @@ impl Workload for DeploymentOperations {
         let deadline = control.elapsed() + if is_slow { 240 } else { 60 } * SECOND;
         let is_over = || run.contract().is_settled() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;
-        if run.contract().is_settled() {
-            Ok(())
-        } else {
-            Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into())
+        if !run.contract().is_settled() {
+            return Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into());
         }
+        // The operator stops in the final phase, so it must restart a stranded reader before that.
+        let is_stranded = || run.reader_lacks_quorum.get() && run.contract().has_lost_successor();
+        if is_stranded() {
+            control.wait_until(|| !is_stranded()).await;
+            control.deployment(super::READERS).ready().await?;
+        }
+        Ok(())
     }
 }
 
@@ -310,7 +315,7 @@ pub(super) fn lacks_quorum(network: &Network) -> bool {
 /// Restarts the reader if it cannot prove that its generation has ended, as the book instructs.
 pub(super) async fn restart_stranded_reader(run: &SystemRun, control: &Control) -> Infallible {
     loop {
-        let is_stranded = || run.reader_lacks_quorum.take() && run.contract().may_strand_reader();
+        let is_stranded = || run.contract().may_strand_reader() && run.reader_lacks_quorum.take();
         control.wait_until(is_stranded).await;
         reached(STRANDED_READER.name);
         let readers = control.deployment(super::READERS);

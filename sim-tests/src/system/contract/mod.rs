@@ -226,6 +226,10 @@ impl Contract {
         self.may_need_operator
     }
 
+    pub(super) const fn has_lost_successor(&self) -> bool {
+        self.has_lost_successor
+    }
+
     /// Returns whether a reader that still lacks a quorum may have missed the servers that
     /// restarted under the names of its voters. It then has no proof, and requires an operator.
     pub(super) fn may_strand_reader(&self) -> bool {
