@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
-use smalti_sim::{AppResult, Control, NodeIndex, Replica, Workload, reached, sleep};
+use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, Workload, phase, reached, sleep};
 
 use super::contract::{Dependency, Mishap};
 use super::excuses::{NO_MAJORITY, count_operation};
@@ -222,6 +222,19 @@ impl<'a> Actor<'a> {
             id,
             pending,
         }
+    }
+
+    /// Returns whether `kind` has not succeeded in this role for long. A workload that selects its
+    /// operations at random must then attempt it, because the audit requires a success.
+    pub(super) fn is_overdue(self, kind: OperationKind) -> bool {
+        let requirement = RequiredSuccess {
+            operation: kind.name,
+            role: self.role,
+        };
+        let successes = self.run.attempts.successes.borrow();
+        let latest = successes.get(&requirement).copied().flatten();
+        phase() == Phase::Healed
+            && latest.unwrap_or_default() + LIVENESS_LIMIT / 4 < self.run.elapsed()
     }
 
     /// Records that a result of over 32 KiB may have arrived, which restarts the timeouts of a

@@ -116,13 +116,18 @@ impl Transfers {
 
     async fn call_once(&self, [fetch, scan]: &[TransferCaller; 2], actor: Actor<'_>) {
         let run = &self.run;
-        let is_streamed = run.roll(3) == 0;
+        let is_streamed = run.roll(3) == 0 || actor.is_overdue(STREAMED_CALL);
+        let padding_min = if actor.is_overdue(LARGE_CALL) {
+            SHARED_LEN_MAX + 1
+        } else {
+            0
+        };
         let replies = if is_streamed { 1 + run.roll(8) } else { 1 };
         let transfer = Transfer {
             id: run.unique(),
             reply_len: self.random_len() / replies as usize,
             replies,
-            padding: vec![0; self.random_len()].into(),
+            padding: vec![0; self.random_len().max(padding_min)].into(),
         };
         let is_huge = transfer.padding.len() + transfer.reply_len > HUGE_LEN / 2;
         let pauses = run.roll(if is_huge { 2 } else { 8 }) == 0;
