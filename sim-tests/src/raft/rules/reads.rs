@@ -16,8 +16,8 @@ use super::tally::Electorate;
 
 #[derive(Debug)]
 struct LocalRead {
-    /// The id of the first new request that the member has sent since the read began.
-    first_request: Option<u64>,
+    /// The number of different requests that the member had sent when the read began.
+    earlier_requests: usize,
     /// The arrival of the read in the member's latest term as the leader, until it is confirmed.
     arrival: Option<ReadArrival>,
     /// The lowest read index that has been obtained for the read.
@@ -34,15 +34,16 @@ impl LocalRead {
 #[derive(Default)]
 pub(super) struct LocalReads {
     pending: BTreeMap<ReadId, LocalRead>,
-    /// The highest id of a request. The ids of one run increase, except in a retry.
-    newest_request: Option<u64>,
+    /// The position of each request id in the order of their first transmissions. The ids do not
+    /// always increase, because a read needs another index after a change of the generation.
+    requests: BTreeMap<u64, usize>,
 }
 
 impl LocalReads {
     /// Records a new read, and its `arrival` if the member leads.
     pub(super) fn start(&mut self, id: ReadId, arrival: Option<ReadArrival>) {
         let read = LocalRead {
-            first_request: None,
+            earlier_requests: self.requests.len(),
             arrival,
             index: None,
         };
@@ -69,12 +70,8 @@ impl LocalReads {
     }
 
     pub(super) fn requested(&mut self, id: u64) {
-        if Some(id) > self.newest_request {
-            self.newest_request = Some(id);
-            for read in self.pending.values_mut() {
-                read.first_request.get_or_insert(id);
-            }
-        }
+        let position = self.requests.len();
+        self.requests.entry(id).or_insert(position);
     }
 
     pub(super) fn on_reply(
@@ -84,12 +81,12 @@ impl LocalReads {
         view: &MemberView,
         reached: &mut ReachedPoints,
     ) {
-        // A higher id belongs to an earlier run of the node.
-        if Some(id) > self.newest_request {
+        // An unknown id belongs to an earlier run of the node.
+        let Some(&position) = self.requests.get(&id) else {
             return;
-        }
+        };
         for read in self.pending.values_mut() {
-            if read.first_request.is_some_and(|first| first <= id) {
+            if position >= read.earlier_requests {
                 read.obtain(index);
                 reached.add_if(index > view.commit, points::READ_INDEX_AHEAD);
             } else {
