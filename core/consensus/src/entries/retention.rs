@@ -68,7 +68,8 @@ impl Retention {
     /// Removes the oldest file if the newer files hold at least `bytes` bytes, including overhead.
     ///
     /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. Up to two more files can
-    /// exist. The limit does not include the Raft log.
+    /// exist. The limit does not include the Raft log, or a file that repeats events of another
+    /// one, as after a repair.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes.max(1));
         self

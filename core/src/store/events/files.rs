@@ -70,6 +70,12 @@ struct OpenFile {
     writer: RecordWriter,
 }
 
+struct SizedFile<'a> {
+    file: &'a EventFile,
+    /// The size in bytes, or `None` if the file overlaps an earlier one whose size counts.
+    counted_len: Option<u64>,
+}
+
 /// A file is full at a quarter of the size limit, within these bounds in bytes.
 const FILE_LEN_MIN: u64 = 64 << 10;
 const FILE_LEN_MAX: u64 = 16 << 20;
@@ -241,10 +247,25 @@ impl EventFiles {
             self.complete(file)?;
         } else {
             // The name of a complete file would hide the gaps from the next run.
-            let suffix = format!("{}-gaps", file.range.end);
+            let suffix = self.gaps_suffix(&file)?;
             self.rename(file, &suffix)?;
         }
         Ok(intact)
+    }
+
+    /// Returns the suffix that marks `file` as having gaps.
+    ///
+    /// Safety: another file with the same range may have other gaps, so it must not be replaced.
+    fn gaps_suffix(&self, file: &EventFile) -> io::Result<String> {
+        let mut others = self.disk.list()?;
+        others.retain(|name| *name != file.name());
+        let mut suffix = format!("{}-gaps", file.range.end);
+        let mut number = 1;
+        while others.contains(&format!("{}-{suffix}", file.stem)) {
+            number += 1;
+            suffix = format!("{}-gaps{number}", file.range.end);
+        }
+        Ok(suffix)
     }
 
     // ---- Appending ----
@@ -442,20 +463,23 @@ impl EventFiles {
     fn excess(&self, write: &EventWrite) -> ExcessEvents {
         let bytes_max = write.retention.bytes;
         let age = age_max(write.retention);
-        let own = || self.files.iter().filter(|file| write.is_own(&file.range));
-        let mut bytes: u64 = bytes_max.map_or(0, |_| own().map(|file| file.len).sum());
+        let counted = self.sized_files(write).filter_map(|it| it.counted_len);
+        let mut bytes: u64 = bytes_max.map_or(0, |_| counted.sum());
         let mut excess = ExcessEvents {
             retention: write.retention,
             ..ExcessEvents::default()
         };
-        for file in own() {
-            bytes = bytes.saturating_sub(file.len);
+        for SizedFile { file, counted_len } in self.sized_files(write) {
+            bytes = bytes.saturating_sub(counted_len.unwrap_or(0));
             let expiry = age.map(|age| file.newest.saturating_add(age));
-            let is_excess = bytes_max.is_some_and(|limit| bytes >= limit)
+            let is_excess = (counted_len.is_some() && bytes_max.is_some_and(|max| bytes >= max))
                 || expiry.is_some_and(|at| at <= write.elapsed);
             if !is_excess {
-                excess.next_expiry = expiry;
-                break;
+                excess.next_expiry = excess.next_expiry.into_iter().chain(expiry).min();
+                if counted_len.is_some() {
+                    break;
+                }
+                continue;
             }
             // A file of an earlier generation can end with events that a recovery has discarded.
             let end = write
@@ -464,6 +488,23 @@ impl EventFiles {
             excess.floor = excess.floor.max(file.range.end.min(end));
         }
         excess
+    }
+
+    /// Returns the member's own files, with the sizes that count towards the limit.
+    ///
+    /// Safety: a repair or a late copy stores events a second time. If both files counted, the
+    /// group would remove events that are within the limit.
+    fn sized_files(&self, write: &EventWrite) -> impl Iterator<Item = SizedFile<'_>> {
+        let mut counted: Option<EventRange> = None;
+        let own = self.files.iter().filter(|file| write.is_own(&file.range));
+        own.map(move |file| {
+            let is_duplicate = counted.is_some_and(|range| range.overlaps(&file.range));
+            if !is_duplicate {
+                counted = Some(file.range);
+            }
+            let counted_len = (!is_duplicate).then_some(file.len);
+            SizedFile { file, counted_len }
+        })
     }
 
     /// Removes the member's own files whose events are all before the offset `write.trim`.

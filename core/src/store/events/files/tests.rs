@@ -79,8 +79,13 @@ fn read(files: &EventFiles, range: EventRange) -> FileRead {
 
 /// Flips a bit in the event with the offset 5.
 fn damage(disk: &MemoryDisk) {
-    let file = disk.open(&disk.list().unwrap()[0]).unwrap();
-    let at = file.len().unwrap() * 11 / 20;
+    damage_event(disk, &disk.list().unwrap()[0], 5);
+}
+
+/// Flips a bit in one event of a file that has ten.
+fn damage_event(disk: &MemoryDisk, name: &str, offset: u64) {
+    let file = disk.open(name).unwrap();
+    let at = file.len().unwrap() * (2 * offset + 1) / 20;
     let mut byte = [0];
     file.read_at(at, &mut byte).unwrap();
     file.write_at(at, &[byte[0] ^ 1]).unwrap();
@@ -171,12 +176,105 @@ fn a_damaged_bit_costs_one_batch_until_a_copy_repairs_it() {
 }
 
 #[test]
+fn a_copy_that_is_lost_before_its_sync_leaves_the_durable_events_intact() {
+    for is_restarted in [false, true] {
+        let disk = Arc::default();
+        let (mut files, _) = open(&disk);
+        let mut write = write_of(OURS, batches(OURS, 0..10));
+        write.sync = true;
+        files.write(&write).unwrap();
+        if is_restarted {
+            files = open(&disk).0;
+        }
+        let durable = disk.list().unwrap();
+        let mut write = write_of(OURS, Vec::new());
+        write.copied = batches(OURS, 0..8);
+        files.write(&write).unwrap();
+        // A power failure loses the new file.
+        let mut unsynced = disk.list().unwrap();
+        unsynced.retain(|name| !durable.contains(name));
+        assert_eq!(unsynced.len(), 1);
+        disk.remove(&unsynced[0]).unwrap();
+        let expected = FileRead::Events(batches(OURS, 0..10));
+        assert_eq!(read(&open(&disk).0, range(OURS, 0, 10)), expected);
+    }
+}
+
+#[test]
 fn every_restart_reports_the_gaps_of_an_unfinished_file() {
     let disk = with_ten_events();
     damage(&disk);
     for _ in 0..2 {
         assert_eq!(open(&disk).1.found, [range(OURS, 0, 5), range(OURS, 6, 10)]);
     }
+}
+
+#[test]
+fn two_unfinished_files_with_the_same_range_fill_the_gaps_of_each_other() {
+    let disk = Arc::<MemoryDisk>::default();
+    let mut write = write_of(OURS, batches(OURS, 0..10));
+    write.copied = batches(OURS, 0..10);
+    open(&disk).0.write(&write).unwrap();
+    for (name, offset) in disk.list().unwrap().iter().zip([3, 7]) {
+        damage_event(&disk, name, offset);
+    }
+    for _ in 0..2 {
+        let (files, _) = open(&disk);
+        for offset in 0..10 {
+            let expected = FileRead::Events(batches(OURS, offset..offset + 1));
+            assert_eq!(read(&files, range(OURS, offset, offset + 1)), expected);
+        }
+    }
+}
+
+/// Returns files of ten events each, and then a copy of each range in `copies`.
+fn with_copies(copies: &[std::ops::Range<u64>]) -> EventFiles {
+    let disk = Arc::default();
+    for first in [10, 20, 30, 40] {
+        let write = write_of(OURS, batches(OURS, first..first + 10));
+        open(&disk).0.write(&write).unwrap();
+    }
+    for offsets in copies {
+        let mut write = write_of(OURS, Vec::new());
+        write.copied = batches(OURS, offsets.clone());
+        open(&disk).0.write(&write).unwrap();
+    }
+    open(&disk).0
+}
+
+fn excess(files: &mut EventFiles, retention: Retention) -> ExcessEvents {
+    let mut write = write_of(OURS, Vec::new());
+    write.lineage.extend(EventEpoch::new(OURS, Term(1)), 50);
+    write.retention = retention;
+    write.elapsed = 10;
+    files.write(&write).unwrap().excess
+}
+
+#[test]
+fn copies_of_stored_events_do_not_count_towards_the_size_limit() {
+    let mut plain = with_copies(&[]);
+    let file_len = plain.files[0].len;
+    let limit = |files: u64| Retention::default().max_bytes(files * file_len);
+    let floors = [1, 2, 3, 4].map(|files| excess(&mut plain, limit(files)).floor);
+    assert_eq!(floors, [40, 30, 20, 0]);
+    for first in (10..50).step_by(5) {
+        for end in (first + 5..=50).step_by(5) {
+            let mut files = with_copies(&[first..end, 45..50]);
+            for (count, floor) in (1..).zip(floors) {
+                let actual = excess(&mut files, limit(count)).floor;
+                assert!(actual <= floor, "{first}..{end}: {actual} > {floor}");
+            }
+        }
+    }
+    let mut repaired = with_copies(&[15..25, 33..34]);
+    assert_eq!(excess(&mut repaired, limit(1)).floor, 40);
+}
+
+#[test]
+fn the_events_that_only_an_overlapping_copy_has_expire() {
+    let mut files = with_copies(&[15..16, 45..55]);
+    let retention = Retention::default().max_age(std::time::Duration::from_micros(5));
+    assert_eq!(excess(&mut files, retention).floor, 55);
 }
 
 #[test]
