@@ -121,7 +121,10 @@ fn rank_absent_voters_as_failed(contenders: &mut [Contender], seats: usize) {
     let reachable = || contenders.iter().filter(|it| it.is_reachable);
     // Liveness: the stopping voters may never return, so the others must have a majority.
     let staying = reachable().filter(|it| it.rank < Rank::Stopping).count();
-    if 2 * staying <= seats || !reachable().any(|it| it.rank == Rank::Stopping) {
+    // In a scale-down, a stopping voter would take a seat from one of the members that remain.
+    let is_seated = |it: &&Contender| matches!(it.rank, Rank::Voter | Rank::Stopping);
+    let is_shrinking = contenders.iter().filter(is_seated).count() > seats;
+    if 2 * staying <= seats || is_shrinking || !reachable().any(|it| it.rank == Rank::Stopping) {
         return;
     }
     for contender in contenders {
@@ -260,6 +263,8 @@ mod tests {
             ("VVVvS", "VVVvS"),
             ("VVVvSL", "VVVSL"),
             ("VvSSS", "VvS"),
+            ("VVvSS", "VVv"),
+            ("VVvsS", "VVv"),
             ("vSSL", "vSL"),
             ("VVG", "VV"),
             ("VVGL", "VVL"),
