@@ -36,7 +36,8 @@ pub struct EventWrite {
     /// Events that this member has emitted. An event that is already stored and intact is compared
     /// instead of written, and the step ends at the first difference.
     pub emitted: Vec<EventBatch>,
-    /// Events from other members, which replace any stored copy.
+    /// Events from other members, which repair any stored copy. An intact event that is durable
+    /// must remain so, because a snapshot may already depend on it.
     pub copied: Vec<EventBatch>,
     /// Whether to make all stored events durable.
     pub sync: bool,

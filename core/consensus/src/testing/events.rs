@@ -95,7 +95,11 @@ impl EventDisk {
             }
         }
         for batch in each_event(&write.copied) {
-            self.insert(batch);
+            // The real store puts a copy in another file, so a durable event remains durable.
+            let stored = self.events.get(&(batch.epoch, batch.first));
+            if stored.is_none_or(|it| it.is_damaged || it.batch.bytes != batch.bytes) {
+                self.insert(batch);
+            }
         }
         if write.sync {
             self.sync();
