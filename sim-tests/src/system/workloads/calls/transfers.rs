@@ -101,7 +101,10 @@ impl Transfers {
             caller.with_timeout(TIMEOUT).build()
         });
         while phase() < Phase::Check {
-            join_all((0..=run.roll(4)).map(|_| self.call_once(&callers, actor))).await;
+            let overdue = [LARGE_CALL, STREAMED_CALL].into_iter();
+            let overdue = overdue.filter(|kind| actor.is_overdue(*kind));
+            let kinds = (0..=run.roll(4)).map(|_| None).chain(overdue.map(Some));
+            join_all(kinds.map(|kind| self.call_once(&callers, actor, kind))).await;
             sleep(run.duration(2 * SECOND, 10 * SECOND)).await;
         }
         std::future::pending().await
@@ -114,10 +117,16 @@ impl Transfers {
         }
     }
 
-    async fn call_once(&self, [fetch, scan]: &[TransferCaller; 2], actor: Actor<'_>) {
+    /// Makes a call of the given `kind`, or of a random one.
+    async fn call_once(
+        &self,
+        [fetch, scan]: &[TransferCaller; 2],
+        actor: Actor<'_>,
+        kind: Option<OperationKind>,
+    ) {
         let run = &self.run;
-        let is_streamed = run.roll(3) == 0 || actor.is_overdue(STREAMED_CALL);
-        let padding_min = if actor.is_overdue(LARGE_CALL) {
+        let is_streamed = kind.map_or_else(|| run.roll(3) == 0, |kind| kind == STREAMED_CALL);
+        let padding_min = if kind == Some(LARGE_CALL) {
             SHARED_LEN_MAX + 1
         } else {
             0
