@@ -221,6 +221,7 @@ impl<'a> Actor<'a> {
             actor: self,
             id,
             pending,
+            retry_duration: None,
         }
     }
 
@@ -329,9 +330,16 @@ pub(super) struct Attempt<'a> {
     actor: Actor<'a>,
     id: u64,
     pending: PendingAttempt,
+    retry_duration: Option<Duration>,
 }
 
 impl Attempt<'_> {
+    /// Records that a competing write has forced the operation to start again `duration` ago. If
+    /// the operation has timed out, then its last command had only that much time.
+    pub(super) const fn record_retry(&mut self, duration: Duration) {
+        self.retry_duration = Some(duration);
+    }
+
     /// Checks the results of the operation, which has one for each item of a batch.
     pub(super) fn end<T, E: Display>(
         self,
@@ -340,14 +348,17 @@ impl Attempt<'_> {
     ) {
         let run = self.actor.run;
         let PendingAttempt { kind, began, .. } = self.pending;
-        tracing::debug!(operation = kind.name, took = ?run.elapsed() - began, "operation ends");
+        let took = run.elapsed() - began;
+        let retry = self.retry_duration;
+        tracing::debug!(operation = kind.name, ?took, ?retry, "operation ends");
         run.attempts.pending.borrow()[&self.id].check_duration(run);
         let dependency = match kind.limit {
             TimeLimit::Call(_) => Dependency::Connection,
             _ => Dependency::Group,
         };
+        let expired_timeout = self.pending.expired_timeout(run);
         let mishap = Mishap {
-            expired_timeout: self.pending.expired_timeout(run),
+            expired_timeout: expired_timeout.map(|timeout| retry.unwrap_or(timeout)),
             ..self.actor.mishap(dependency, began)
         };
         for result in results {

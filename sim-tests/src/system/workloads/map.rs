@@ -4,13 +4,16 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::{
     Changed, CollectionClient, CollectionView, Map, MapChange, Reader, Watch, WriteError, Writer,
 };
-use smalti_core::groups::{Generation, GenerationChangeCause, Index, Version};
+use smalti_core::groups::{
+    CommandError, Executed, Generation, GenerationChangeCause, Index, Version,
+};
 use smalti_core::{Error, Network, select};
 use smalti_sim::history::ClientId;
 use smalti_sim::linearizability::{
@@ -20,6 +23,7 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
 };
+use tokio::time::Instant;
 
 use crate::system::SECOND;
 use crate::system::attempts::{Actor, OperationKind};
@@ -97,6 +101,33 @@ async fn read_client(actor: Actor<'_>, map: &CollectionClient<Entries>) -> MapRe
     let all = actor.perform(READ, map.range(.., usize::MAX)).await.ok()?;
     let contents = all.result.iter().map(|(key, value)| (*key, value.0));
     Some((all.version, contents.collect()))
+}
+
+/// Replaces `old` with `new` by means of `update`, which starts again after each competing write.
+async fn swap_by_update<A>(
+    actor: Actor<'_>,
+    map: &Writer<Entries, A>,
+    key: MapKey,
+    old: Option<Payload>,
+    new: Option<Payload>,
+) -> Result<Executed<Option<Payload>>, CommandError<()>> {
+    let (sender, first_seen) = mpsc::channel();
+    let mut seen = BTreeSet::new();
+    let mut attempt = actor.begin(UPDATE);
+    let update = map.update(key, move |now| {
+        // A retry with a known value proves no competing write, so it excuses nothing.
+        if seen.insert(now.map(|payload| payload.0)) {
+            // The closure can outlive a caller that has timed out.
+            let _ = sender.send(Instant::now());
+        }
+        if now == old { new } else { now }
+    });
+    let result = update.await;
+    if let Some(retried_at) = first_seen.try_iter().skip(1).last() {
+        attempt.record_retry(retried_at.elapsed());
+    }
+    attempt.end(std::slice::from_ref(&result), |_| false);
+    result
 }
 
 fn client_name(host: &str) -> String {
@@ -256,8 +287,7 @@ impl MapWorkload {
             _ if run.roll(2) == 0 => {
                 let old = expected.map(Payload);
                 let new = Some(Payload(value));
-                let update = map.update(key, move |now| if now == old { new } else { now });
-                let update = actor.perform(UPDATE, update).await;
+                let update = swap_by_update(actor, map, key, old, new).await;
                 let swapped =
                     update.map(|it| (it.version, RegisterOutput::Swapped(it.output == new)));
                 swapped.map_err(Error::from)
