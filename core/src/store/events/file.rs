@@ -155,6 +155,8 @@ pub(crate) struct FileCursor {
     last: Option<EventBatch>,
     /// The end of the intact batch before `last`, or the offset at which the cursor has started.
     skipped_until: u64,
+    /// The position after the last intact record that was read.
+    pub(super) intact_len: u64,
 }
 
 impl FileCursor {
@@ -177,6 +179,7 @@ impl FileCursor {
             records: RecordReader::new(handle, file.id(), start.position),
             last: None,
             skipped_until: start.first,
+            intact_len: start.position,
         })
     }
 
@@ -195,6 +198,7 @@ impl FileCursor {
             let Some((extent, payload)) = self.records.next_record(len)? else {
                 return Ok(None);
             };
+            self.intact_len = extent.end();
             let batch = stored::decode::<EventBatch>(&payload).ok();
             if let Some(batch) = batch.filter(|batch| batch.epoch == file.range.epoch) {
                 file.index.insert(batch.first, extent.position);

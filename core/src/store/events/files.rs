@@ -72,8 +72,15 @@ struct OpenFile {
 
 struct SizedFile<'a> {
     file: &'a EventFile,
-    /// The size in bytes, or `None` if the file overlaps an earlier one whose size counts.
+    /// The size in bytes, or `None` if the file has duplicate or discarded events.
     counted_len: Option<u64>,
+}
+
+/// Returns the offset up to which the events of `file` belong to the history of `write`. A file of
+/// an earlier generation can end with events that a recovery has discarded.
+fn valid_end(write: &EventWrite, file: &EventFile) -> u64 {
+    let EventRange { epoch, first, end } = file.range;
+    end.min(write.lineage.valid_until(epoch, first))
 }
 
 /// A file is full at a quarter of the size limit, within these bounds in bytes.
@@ -236,8 +243,14 @@ impl EventFiles {
             self.disk.remove(&file.name())?;
             return Ok(intact);
         }
-        // The earlier run may have been killed before it synced the file, or after a failed sync.
         let handle = self.disk.open(&file.name())?;
+        // Safety: the events of a torn end are stored again, and must count only once towards the
+        // size limit.
+        if cursor.intact_len < file.len {
+            file.len = cursor.intact_len;
+            handle.set_len(file.len)?;
+        }
+        // The earlier run may have been killed before it synced the file, or after a failed sync.
         let unsynced_from = file.len.saturating_sub(UNSYNCED_MAX + BATCH_LEN_MAX);
         let mut unsynced = vec![0; (file.len - unsynced_from) as usize];
         read_salvaging(&*handle, unsynced_from, &mut unsynced)?;
@@ -481,28 +494,25 @@ impl EventFiles {
                 }
                 continue;
             }
-            // A file of an earlier generation can end with events that a recovery has discarded.
-            let end = write
-                .lineage
-                .valid_until(file.range.epoch, file.range.first);
-            excess.floor = excess.floor.max(file.range.end.min(end));
+            excess.floor = excess.floor.max(valid_end(write, file));
         }
         excess
     }
 
     /// Returns the member's own files, with the sizes that count towards the limit.
     ///
-    /// Safety: a repair or a late copy stores events a second time. If both files counted, the
-    /// group would remove events that are within the limit.
+    /// Safety: a repair or a late copy stores events a second time, and a recovery can discard the
+    /// last events of a file. If those counted, the group would remove events within the limit.
     fn sized_files(&self, write: &EventWrite) -> impl Iterator<Item = SizedFile<'_>> {
         let mut counted: Option<EventRange> = None;
         let own = self.files.iter().filter(|file| write.is_own(&file.range));
         own.map(move |file| {
             let is_duplicate = counted.is_some_and(|range| range.overlaps(&file.range));
-            if !is_duplicate {
+            let is_counted = !is_duplicate && valid_end(write, file) == file.range.end;
+            if is_counted {
                 counted = Some(file.range);
             }
-            let counted_len = (!is_duplicate).then_some(file.len);
+            let counted_len = is_counted.then_some(file.len);
             SizedFile { file, counted_len }
         })
     }

@@ -271,6 +271,28 @@ fn copies_of_stored_events_do_not_count_towards_the_size_limit() {
 }
 
 #[test]
+fn a_torn_end_does_not_count_towards_the_size_limit() {
+    let intact = Arc::default();
+    let write = write_of(OURS, batches(OURS, 0..9));
+    open(&intact).0.write(&write).unwrap();
+    let torn = with_ten_events();
+    damage_event(&torn, &torn.list().unwrap()[0], 9);
+    for _ in 0..2 {
+        assert_eq!(open(&torn).0.files[0].len, open(&intact).0.files[0].len);
+    }
+}
+
+#[test]
+fn discarded_events_do_not_count_towards_the_size_limit() {
+    let mut files = with_copies(&[]);
+    let mut write = write_of(OURS, Vec::new());
+    write.lineage.extend(EventEpoch::new(OURS, Term(1)), 31);
+    write.lineage.extend(EventEpoch::new(OTHER, Term(2)), 20);
+    write.retention = Retention::default().max_bytes(3 * files.files[0].len);
+    assert_eq!(files.write(&write).unwrap().excess.floor, 0);
+}
+
+#[test]
 fn the_events_that_only_an_overlapping_copy_has_expire() {
     let mut files = with_copies(&[15..16, 45..55]);
     let retention = Retention::default().max_age(std::time::Duration::from_micros(5));
