@@ -265,6 +265,7 @@ mod tests {
             ("VvSSS", "VvS"),
             ("VVvSS", "VVv"),
             ("VVvsS", "VVv"),
+            ("VVvSf", "VVv"),
             ("vSSL", "vSL"),
             ("VVG", "VV"),
             ("VVGL", "VVL"),
