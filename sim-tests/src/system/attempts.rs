@@ -221,7 +221,7 @@ impl<'a> Actor<'a> {
             actor: self,
             id,
             pending,
-            retry_duration: None,
+            longest_command: None,
         }
     }
 
@@ -330,14 +330,14 @@ pub(super) struct Attempt<'a> {
     actor: Actor<'a>,
     id: u64,
     pending: PendingAttempt,
-    retry_duration: Option<Duration>,
+    longest_command: Option<Duration>,
 }
 
 impl Attempt<'_> {
-    /// Records that a competing write has forced the operation to start again `duration` ago. If
-    /// the operation has timed out, then its last command had only that much time.
-    pub(super) const fn record_retry(&mut self, duration: Duration) {
-        self.retry_duration = Some(duration);
+    /// Records that competing writes have divided the operation into several commands, none of
+    /// which has had more time than `longest`.
+    pub(super) const fn record_retries(&mut self, longest: Duration) {
+        self.longest_command = Some(longest);
     }
 
     /// Checks the results of the operation, which has one for each item of a batch.
@@ -349,8 +349,8 @@ impl Attempt<'_> {
         let run = self.actor.run;
         let PendingAttempt { kind, began, .. } = self.pending;
         let took = run.elapsed() - began;
-        let retry = self.retry_duration;
-        tracing::debug!(operation = kind.name, ?took, ?retry, "operation ends");
+        let longest = self.longest_command;
+        tracing::debug!(operation = kind.name, ?took, ?longest, "operation ends");
         run.attempts.pending.borrow()[&self.id].check_duration(run);
         let dependency = match kind.limit {
             TimeLimit::Call(_) => Dependency::Connection,
@@ -358,7 +358,7 @@ impl Attempt<'_> {
         };
         let expired_timeout = self.pending.expired_timeout(run);
         let mishap = Mishap {
-            expired_timeout: expired_timeout.map(|timeout| retry.unwrap_or(timeout)),
+            expired_timeout: expired_timeout.map(|timeout| longest.unwrap_or(timeout)),
             ..self.actor.mishap(dependency, began)
         };
         for result in results {

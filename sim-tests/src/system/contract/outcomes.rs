@@ -34,7 +34,7 @@ pub(in crate::system) struct Mishap {
     pub(in crate::system) dependency: Dependency,
     /// The start of the operation.
     pub(in crate::system) began: Duration,
-    /// The timeout that the operation has reached, if any, or the part that its last retry had.
+    /// The timeout that the operation has reached, if any, or its longest part between retries.
     pub(in crate::system) expired_timeout: Option<Duration>,
 }
 

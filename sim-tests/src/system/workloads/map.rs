@@ -113,6 +113,7 @@ async fn swap_by_update<A>(
 ) -> Result<Executed<Option<Payload>>, CommandError<()>> {
     let (sender, first_seen) = mpsc::channel();
     let mut seen = BTreeSet::new();
+    let mut times = vec![Instant::now()];
     let mut attempt = actor.begin(UPDATE);
     let update = map.update(key, move |now| {
         // A retry with a known value proves no competing write, so it excuses nothing.
@@ -123,8 +124,11 @@ async fn swap_by_update<A>(
         if now == old { new } else { now }
     });
     let result = update.await;
-    if let Some(retried_at) = first_seen.try_iter().skip(1).last() {
-        attempt.record_retry(retried_at.elapsed());
+    times.extend(first_seen.try_iter().skip(1));
+    if times.len() > 1 {
+        times.push(Instant::now());
+        let durations = times.windows(2).map(|pair| pair[1] - pair[0]);
+        attempt.record_retries(durations.max().unwrap_or_default());
     }
     attempt.end(std::slice::from_ref(&result), |_| false);
     result
