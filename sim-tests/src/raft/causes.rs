@@ -54,6 +54,8 @@ impl FailureCauses {
 impl RaftCluster {
     /// Records whether a fault is still in effect, or has left the group unable to serve requests.
     pub(super) fn observe_causes(&mut self, ctx: &mut RaftContext) {
+        // A retransmission can block its stream long after the loss has ended.
+        self.causes.record_fault(self.network.retransmitted_until);
         let mut nodes = (0..ctx.nodes_count()).map(NodeIndex);
         let is_faulty = nodes.any(|node| {
             !self.node(node).has_left()

@@ -134,6 +134,8 @@ pub(super) struct BondedNetwork {
     pairs: Vec<NodePair>,
     paths: Vec<MemberPath>,
     rng: ChaCha8Rng,
+    /// The latest arrival of a message that a stream has had to retransmit.
+    pub(super) retransmitted_until: SimTime,
 }
 
 /// The time after which an incomplete handshake is retried.
@@ -148,6 +150,7 @@ impl BondedNetwork {
             pairs: (0..squared).map(|_| NodePair::default()).collect(),
             paths: (0..squared).map(|_| MemberPath::default()).collect(),
             rng,
+            retransmitted_until: SimTime::default(),
         }
     }
 
@@ -366,6 +369,9 @@ impl BondedNetwork {
         // Cap the delay at the idle timeout. A real stream that stalled for longer would time out
         // and be replaced by a new bond.
         let arrives = sent.arrives.min(now + self.rules.idle_timeout);
+        if sent.leaves > now && ctx.faults().links(from, to).loss_ppm > 0 {
+            self.retransmitted_until = self.retransmitted_until.max(arrives);
+        }
         let path = &mut self.paths[(from.0 * self.nodes + to.0) as usize];
         let arrives = path.order.deliver_at(bond, envelope.priority(), arrives);
         Self::post(from, to, bond, envelope, arrives, ctx);
