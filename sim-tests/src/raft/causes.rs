@@ -192,8 +192,17 @@ impl RaftCluster {
         self.harness.ledger.generations().count() > 1
     }
 
+    /// Returns whether an eligible node would remain without `node`, and none of its voters is
+    /// down. A voter that has crashed during its own departure is not restarted after the faults.
+    pub(super) fn can_leave(&self, node: NodeIndex, ctx: &RaftContext) -> bool {
+        let voters = self.node(node).seen.configuration.voters.iter();
+        let mut hosts = voters.map(|voter| peers::node(&voter.peer));
+        self.count_eligible(ctx) > 0
+            && hosts.all(|host| ctx.is_up(host) || self.node(host).has_left())
+    }
+
     /// Returns the number of running nodes that may be voters, and are not leaving.
-    pub(super) fn count_eligible(&self, ctx: &RaftContext) -> usize {
+    fn count_eligible(&self, ctx: &RaftContext) -> usize {
         let is_eligible = |node: &&NodeIndex| {
             let preference = self.setup.preferences[node.0 as usize];
             !self.is_departing(**node) && preference != LeadershipPreference::Observer

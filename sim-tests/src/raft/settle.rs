@@ -773,13 +773,11 @@ fn wait_for_convergence(
         let mut live = environment.live(sim.context()).into_iter();
         let leaver = live.find(|node| environment.is_departing(*node) && !broken.contains(node));
         // A member waits with its departure until the others have a majority without it.
-        let may_leave = alone
-            && broken.is_empty()
-            && environment.count_eligible(sim.context()) > 0
-            && !leaver.is_some_and(|leaver| has_crashed_voter(sim, leaver));
+        let may_leave =
+            |node| alone && broken.is_empty() && environment.can_leave(node, sim.context());
         let cause = match (divergence(sim, survivor, broken, alone), leaver) {
             (Some(cause), _) => cause,
-            (None, Some(leaver)) if may_leave => format!("{leaver} is still leaving"),
+            (None, Some(leaver)) if may_leave(leaver) => format!("{leaver} is still leaving"),
             (None, Some(_)) => {
                 reach(sim, excuses::NO_MAJORITY);
                 return Ok(());
@@ -794,15 +792,6 @@ fn wait_for_convergence(
         }
         sim.run_until(sim.now() + POLL_INTERVAL);
     }
-}
-
-/// Returns whether a voter that `node` knows has crashed during its own departure. Such a voter is
-/// not restarted after the faults.
-fn has_crashed_voter(sim: &RaftSim, node: NodeIndex) -> bool {
-    let environment = sim.environment();
-    let voters = environment.node(node).seen.configuration.voters.iter();
-    let mut hosts = voters.map(|voter| peers::node(&voter.peer));
-    hosts.any(|host| !sim.context().is_up(host) && !environment.node(host).has_left())
 }
 
 /// Describes why the members of a generation have not converged, or returns `None` if they have.
