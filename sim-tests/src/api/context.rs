@@ -256,6 +256,16 @@ impl Journal {
         writers.map(|writer| writer.node).collect()
     }
 
+    /// Returns whether another process than `process` holds an online writer at `now`.
+    pub(super) fn has_other_open_writer(&self, process: ProcessIndex, now: Stamp) -> bool {
+        self.handles.iter().any(|handle| {
+            let period = handle.online.until(self.end_of(handle));
+            matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
+                && handle.process != process
+                && period.contains(now.until(now))
+        })
+    }
+
     /// Returns the periods in which a fault or the failover after it can delay or fail a call.
     pub(super) fn disturbances(&self) -> impl Iterator<Item = Period> {
         // The members must not depend on a guest.

@@ -150,7 +150,9 @@ impl AppProcess {
         let now = self.journal().stamp();
         // Three online writers are three voters.
         let has_voters = self.journal().writer_nodes(now.until(now)).len() >= 3;
-        let is_possible = has_voters && member.status().leader == Some(local);
+        // A voter whose application has dropped its handles does not take the leadership.
+        let has_successor = self.journal().has_other_open_writer(self.index, now);
+        let is_possible = has_voters && has_successor && member.status().leader == Some(local);
         let method = if is_possible {
             Method::Transfer
         } else {

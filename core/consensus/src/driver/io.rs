@@ -333,16 +333,22 @@ pub enum TransferError {
     /// The target is not a voter. The transfer was not started.
     #[error("failed to transfer leadership: {} is not a voter", .0.short())]
     NotAVoter(PeerId),
-    /// The target is unreachable, lagging, stopping or an observer. The transfer was not started.
+    /// The target is unreachable, lagging, stopping or an observer. Alternatively, it would return
+    /// the leadership, because its disk is full or its application neither has a handle nor hosts
+    /// the group. The transfer was not started.
     #[error(
-        "failed to transfer leadership: {} is unreachable, lagging, stopping or an observer",
+        "failed to transfer leadership: {} is unreachable, lagging, stopping or an observer, has a \
+         full disk, or does not have the group open",
         .0.short()
     )]
     Unavailable(PeerId),
     /// No voter is a suitable target, so the transfer was not started. There are three possible
-    /// causes. No other voter is reachable, the most preferred voters are lagging, or this node is
-    /// a reluctant leader and no voter has a higher leadership preference.
-    #[error("failed to transfer leadership: no suitable voter is reachable and caught up")]
+    /// causes. All other voters are [unavailable](Self::Unavailable), the most preferred voters are
+    /// lagging, or this node is a reluctant leader and no voter has a higher leadership preference.
+    #[error(
+        "failed to transfer leadership: no suitable voter is reachable, is caught up and has the \
+         group open"
+    )]
     NoCandidate,
     /// Another transfer is in progress, or has timed out within the last two election timeouts.
     /// The transfer was not started.
