@@ -152,11 +152,12 @@ impl Detector {
         self.last_pause.clone()
     }
 
-    /// Records the time from `since` until `now` as a pause, if a tick is long overdue. Consecutive
-    /// pauses are merged, because a slow caller could miss one of them.
+    /// Records the time from `since` until `now` as a pause, if a tick is long overdue. Pauses
+    /// without a tick between them are merged, because a slow caller could miss one of them.
     fn record_delay(&mut self, since: Option<Instant>, now: Instant) {
         if let Some(since) = since.filter(|at| now.since(*at) > self.period + PAUSE_MIN) {
-            let previous = self.last_pause.take().filter(|it| it.end >= since);
+            let recovered_at = self.ticked_at.map_or(since, |at| at.min(since));
+            let previous = self.last_pause.take().filter(|it| it.end >= recovered_at);
             self.last_pause = Some(previous.map_or(since, |it| it.start.min(since))..now);
         }
     }
@@ -314,6 +315,23 @@ mod tests {
         let end = it.now;
         it.wait(4);
         assert_eq!(it.detector.last_pause(it.now), Some(start..end));
+    }
+
+    #[test]
+    fn only_a_tick_separates_two_pauses() {
+        for ticks in [0, 1] {
+            let mut it = Harness::new(detector(), Traffic::Heartbeats);
+            it.wait(4);
+            let first = it.now;
+            it.now += Duration::from_secs(2);
+            it.wait(1 + ticks);
+            it.now += Duration::from_millis(10);
+            it.detector.last_pause(it.now);
+            let second = it.now;
+            it.now += Duration::from_secs(2);
+            let start = if ticks == 0 { first } else { second };
+            assert_eq!(it.detector.last_pause(it.now), Some(start..it.now));
+        }
     }
 
     #[test]
