@@ -69,7 +69,7 @@ impl Retention {
     ///
     /// A file holds a quarter of the limit, but between 64 KiB and 16 MiB. Up to two more files can
     /// exist. The limit does not include the Raft log, or a file that repeats events of another
-    /// one, as after a repair.
+    /// one, as after a repair, or that ends with events that a recovery has discarded.
     pub fn max_bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes.max(1));
         self
