@@ -356,7 +356,7 @@ impl Raft {
         let timeout = timeout.max(2 * self.reply_timeout());
         // A new leader waits for the timeout first, because it does not know yet how far the logs
         // of the other members match.
-        let needs_snapshot = progress.matched.next() < self.log.first_retained()
+        let needs_snapshot = progress.needs_snapshot(self.log.first_retained())
             && now.since(leading.since) > timeout;
         // A newer process with the voter's name may be its successor, or an unrelated node with a
         // duplicate name. It replaces the voter only if the voter is unreachable.
@@ -386,7 +386,11 @@ impl Raft {
 
     /// Returns whether a learner has enough of the log to vote.
     fn could_vote(&self, progress: &Progress) -> bool {
-        progress.is_caught_up() && progress.matched >= self.log.configured_at()
+        // Liveness: a voter that needs a snapshot loses its seat, so two such members would replace
+        // each other forever.
+        progress.is_caught_up()
+            && progress.matched >= self.log.configured_at()
+            && !progress.needs_snapshot(self.log.first_retained())
     }
 
     /// Returns whether `member` is willing to become a voter or the leader. It is not if it is

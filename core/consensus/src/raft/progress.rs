@@ -118,6 +118,16 @@ impl Progress {
         self.caught_up_since.is_some() && !self.is_suspect
     }
 
+    /// Returns whether the member needs an entry before `first_retained`, the start of the leader's
+    /// log. It does not need the entries in flight, which may only be waiting for its disk.
+    pub(crate) fn needs_snapshot(&self, first_retained: Index) -> bool {
+        let first_needed = match self.state {
+            ProgressState::Replicate => self.next,
+            ProgressState::Probe { .. } | ProgressState::CatchingUp => self.matched.next(),
+        };
+        first_needed < first_retained
+    }
+
     /// Returns whether flow control allows another append.
     pub(crate) fn may_send(&self, limits: &ReplicationLimits) -> bool {
         match self.state {

@@ -148,6 +148,7 @@ scripts! {
         a_group_of_one_waits_for_learners_that_keep_up
         a_joint_configuration_needs_both_majorities
         a_leader_without_a_quorum_changes_no_voters
+        a_learner_that_needs_a_snapshot_gets_no_seat
         a_member_is_not_ready_before_it_votes
         a_replaced_incarnation_blocks_no_departure
         a_member_on_probation_is_not_ready
@@ -166,6 +167,7 @@ scripts! {
         a_successor_by_name_replaces_a_voter
         a_voter_that_becomes_an_observer_loses_its_vote
         a_voter_that_returns_before_its_removal_stays
+        a_voter_whose_disk_lags_keeps_its_seat
         an_observer_never_votes
         an_observer_that_was_a_voter_is_replaced
         an_observer_with_the_longest_log_leads_temporarily
