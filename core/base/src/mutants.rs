@@ -193,6 +193,7 @@ mutants! {
     SuccessorOfReachableMember: "a name proves nothing about a member that a participant can reach",
     SharedNameNotLogged: "a name that two members have held at the same time proves nothing",
     DurableSuccessorByName: "a name proves nothing in a durable group",
+    ReportedVotersIgnored: "a recovery waits for the voters that a later hello has reported",
     UnknownLeaderIgnored: "a recovery waits for a leader that no surviving log names yet",
     RecoveryWithoutProof:
         "a group recovers automatically only with proof that the old generation cannot \

@@ -422,7 +422,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             awaits_ack: self.chance(2),
             zone: (self.status.term.0 % 2 == 1).then(|| smalti_consensus::ids::Zone::of("forged")),
             is_standby: self.status.term.0 % 3 == 2,
-            voter_names: Vec::new(),
+            voters: Vec::new(),
             clock: None,
             runs: Runs::NONE.then(self.number(4)),
             recovered: self.index(),

@@ -337,6 +337,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SharedNameNotLogged
         | Mutant::SuccessorOfReachableMember
         | Mutant::DurableSuccessorByName
+        // All former voters must restart while a member catches up in a partition.
+        | Mutant::ReportedVotersIgnored
         // A member starts a new incarnation when it switches, which already invalidates the
         // messages between two generations.
         | Mutant::GenerationIgnored

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `peer` | The announced state of this node and of its peers |
 //! | `names` | The holders of each node name |
+//! | `reported_voters` | The latest voters, according to the peers |
 //! | `disk` | Pending writes, and the messages that wait for them |
 //! | `jobs` | The running jobs |
 
@@ -11,6 +12,7 @@ mod disk;
 mod jobs;
 mod names;
 mod peer;
+mod reported_voters;
 mod slowness;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,6 +29,7 @@ use self::jobs::JobTable;
 use self::names::Names;
 use self::peer::LocalProfile;
 pub(crate) use self::peer::{Liveness, RaftPeer};
+pub(crate) use self::reported_voters::ReportedVoters;
 use self::slowness::Slowness;
 use crate::config::{Config, ReachedLimits, Storage};
 use crate::driver::{Event, Identity, Job, MemberOptions, Output, Replaced, WriteId};
@@ -64,6 +67,7 @@ pub(crate) struct Context {
     pub(crate) outputs: VecDeque<Output>,
     /// The last announced state of each disconnected voter.
     absent_voters: BTreeMap<Member, RaftPeer>,
+    reported_voters: Option<ReportedVoters>,
     rng: ChaCha8Rng,
     peer: PeerId,
     run: Run,
@@ -144,6 +148,7 @@ impl Context {
             slowness: Slowness::default(),
             outputs: VecDeque::new(),
             absent_voters: BTreeMap::new(),
+            reported_voters: None,
             peer: identity.peer,
             run: Run::default(),
             hard_state,

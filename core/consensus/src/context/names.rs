@@ -11,7 +11,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
 
 use super::{Context, Liveness, RaftPeer};
-use crate::ids::{LocalName, NamedVoter, NodeName, SharedNames};
+use crate::ids::{LocalName, NodeName, ReportedName, ReportedVoter, SharedNames};
 
 /// The maximum time between the start of a process and the handling of a delayed message from its
 /// failed predecessor.
@@ -112,14 +112,17 @@ impl Names {
     }
 
     /// Records the names of the voters and their last contact, as another member reports them.
-    pub(crate) fn insert_reported(&mut self, now: Instant, voters: &[NamedVoter]) {
-        for voter in voters.iter().take(REPORTED_MAX) {
+    pub(crate) fn insert_reported(&mut self, now: Instant, voters: &[ReportedVoter]) {
+        let named = voters
+            .iter()
+            .filter_map(|it| Some((it.member.peer, it.name?)));
+        for (peer, voter) in named.take(REPORTED_MAX) {
             let alive_at = now - voter.silence;
             let mut holders = self.holders.get_mut(&voter.name).into_iter().flatten();
-            if let Some(known) = holders.find(|it| it.peer == voter.peer) {
+            if let Some(known) = holders.find(|it| it.peer == peer) {
                 known.last_contact = known.last_contact.max(alive_at);
-            } else if self.of(&voter.peer).is_none() && self.of_peer.len() < DISCONNECTED_MAX {
-                self.insert(voter.peer, voter.name, now - voter.uptime, alive_at);
+            } else if self.of(&peer).is_none() && self.of_peer.len() < DISCONNECTED_MAX {
+                self.insert(peer, voter.name, now - voter.uptime, alive_at);
             }
         }
     }
@@ -210,15 +213,20 @@ impl Context {
     }
 
     /// Describes the voter `peer` for a member that may not have met it.
-    pub(crate) fn named_voter(&self, now: Instant, peer: PeerId) -> Option<NamedVoter> {
+    pub(crate) fn reported_name(&self, now: Instant, peer: PeerId) -> Option<ReportedName> {
         let name = self.names.of(&peer)?;
         let mut holders = self.names.holders.get(&name)?.iter();
         let holder = holders.find(|it| it.peer == peer)?;
-        Some(NamedVoter {
-            peer,
+        let last_alive = self.last_alive(now, holder);
+        // Liveness: all times before the start of this process saturate to zero. An older member
+        // would take them for later times, and conclude that the name is shared.
+        if last_alive == Instant::ZERO {
+            return None;
+        }
+        Some(ReportedName {
             name,
             uptime: now.since(holder.started_at),
-            silence: now.since(self.last_alive(now, holder)),
+            silence: now.since(last_alive),
         })
     }
 
@@ -245,7 +253,10 @@ impl Context {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::Incarnation;
+
     use super::*;
+    use crate::ids::Member;
 
     #[test]
     fn holders_that_started_before_this_process_are_ordered_by_their_last_contact() {
@@ -254,13 +265,30 @@ mod tests {
         let now = Instant::ZERO + Duration::from_secs(5);
         let mut names = Names::default();
         names.insert(running, name, now - Duration::from_secs(8), now);
-        let reported = NamedVoter {
-            peer: failed,
-            name,
-            uptime: Duration::from_secs(60),
-            silence: Duration::from_secs(10),
+        let reported = ReportedVoter {
+            member: Member {
+                peer: failed,
+                incarnation: Incarnation::from_bytes([1; 16]),
+            },
+            name: Some(ReportedName {
+                name,
+                uptime: Duration::from_secs(60),
+                silence: Duration::from_secs(10),
+            }),
         };
         names.insert_reported(now, &[reported]);
         assert_eq!(Vec::from_iter(names.predecessors(running)), [failed]);
+    }
+
+    #[test]
+    fn a_contact_before_the_start_of_the_reporter_is_not_reported() {
+        let failed = PeerId::from_bytes([2; 32]);
+        let (mut ctx, _) = crate::raft::test_samples::member(&[]);
+        let name = NodeName::of("server");
+        ctx.names.insert(failed, name, Instant::ZERO, Instant::ZERO);
+        let now = Instant::ZERO + Duration::from_secs(5);
+        assert_eq!(ctx.reported_name(now, failed), None);
+        ctx.names.insert(failed, name, Instant::ZERO, now);
+        assert!(ctx.reported_name(now, failed).is_some());
     }
 }

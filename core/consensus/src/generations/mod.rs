@@ -30,7 +30,7 @@ pub(crate) use self::confirmation::GenerationConfirmation;
 pub(crate) use self::merging::MergeState;
 pub(crate) use self::recovery::{EmptyLog, RecoveryDecision, RecoveryState};
 pub(crate) use self::seals::on_seal_reported;
-pub(crate) use self::successors::voter_names;
+pub(crate) use self::successors::reported_voters;
 pub(crate) use self::switching::{DownloadedSwitch, GenerationSwitch, SwitchReason};
 use crate::ids::Generation;
 use crate::node::LocalNode;

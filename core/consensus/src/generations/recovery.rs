@@ -18,7 +18,7 @@ use super::seals::on_seal_reported;
 use super::successors::{known_successors, successors};
 use super::switching::{SwitchReason, SwitchTarget};
 use crate::config::{Config, Storage};
-use crate::context::{Context, RaftPeer};
+use crate::context::{Context, RaftPeer, ReportedVoters};
 use crate::driver::Event;
 use crate::ids::{Generation, Index, Member, Position};
 use crate::messages::{
@@ -277,6 +277,14 @@ impl RecoveryState {
             return Ok(());
         }
         self.revoke_promise_if_invalid(&answer);
+        // Liveness: the last hello may list a voter that has since failed and been replaced.
+        if let Some(log) = &answer.surviving_state.log {
+            scope.node.ctx.record_reported_voters(ReportedVoters {
+                generation: of,
+                commit: log.commit.index,
+                voters: log.named.iter().copied().collect(),
+            });
+        }
         if let Some(attempt) = &mut self.attempt
             && attempt.round == round
             && attempt.probed.contains(&answer.member.peer)
@@ -651,7 +659,18 @@ fn log_summary(ctx: &Context, raft: &Raft, floor: Position) -> SurvivingLog {
     let term = log.term_at(index).unwrap_or_default();
     let mut named = log.voters_since(index);
     // Safety: a member that is catching up may know only of voters that were replaced long ago.
-    // Their end would then count as proof, although the member has seen a later leader.
+    // Their end would then count as proof, although the member has heard of later voters, or has
+    // seen a later leader.
+    if let Some(report) = ctx.voters_reported_after(index)
+        && raft.last() > Position::ZERO
+        && !mutant!(ctx.config, ReportedVotersIgnored)
+    {
+        // Liveness: the former voters may have left before a new member could learn their names.
+        if report.commit > raft.last().index && !raft.is_voter() {
+            named.clear();
+        }
+        named.extend(&report.voters);
+    }
     if !mutant!(ctx.config, UnknownLeaderIgnored) {
         named.extend(raft.newer_voter());
     }

@@ -8,29 +8,34 @@ use smalti_base::time::Instant;
 
 use super::GenerationScope;
 use super::recovery_probe::ProbeAnswer;
+use crate::config::Storage;
 use crate::context::Context;
 use crate::entries::Payload;
-use crate::ids::{Member, NamedVoter};
+use crate::ids::{Member, ReportedVoter};
 use crate::raft::Raft;
 
-/// Returns the names of the other voters, for a hello to `addressee`.
+/// Returns the voters of an in-memory group, for a hello to `addressee`.
 ///
 /// A new member may receive the log, and then outlive all members that have met a failed voter.
 /// Without the name, it could not recognize the successor of that voter.
-pub(crate) fn voter_names(
+pub(crate) fn reported_voters(
     now: Instant,
     ctx: &Context,
     raft: &Raft,
     addressee: PeerId,
-) -> Vec<NamedVoter> {
-    let voters = raft.log().voters_since(raft.commit());
-    let peers = || voters.iter().map(|voter| voter.peer);
-    if peers().any(|peer| peer == addressee) || mutant!(ctx.config, VoterNamesNotReported) {
+) -> Vec<ReportedVoter> {
+    if ctx.config.storage == Storage::Durable {
         return Vec::new();
     }
-    let others = peers().filter(|peer| *peer != ctx.me().peer);
-    let named = others.filter_map(|peer| ctx.named_voter(now, peer));
-    named.collect()
+    let voters = raft.log().voters_since(raft.commit());
+    let needs_names = voters.iter().all(|voter| voter.peer != addressee)
+        && !mutant!(ctx.config, VoterNamesNotReported);
+    let report = |member: Member| {
+        let is_named = needs_names && member.peer != ctx.me().peer;
+        let name = ctx.reported_name(now, member.peer).filter(|_| is_named);
+        ReportedVoter { member, name }
+    };
+    voters.into_iter().map(report).collect()
 }
 
 /// Returns each of the `known` members that this node has met and that has a successor, which is a

@@ -155,7 +155,7 @@ impl DepartedMember {
             succeeds: None,
             winner: None,
             name: None,
-            voter_names: Vec::new(),
+            voters: Vec::new(),
             clock: None,
             zone: None,
             is_standby: true,

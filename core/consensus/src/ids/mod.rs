@@ -8,7 +8,7 @@ mod name;
 mod types;
 
 pub(crate) use self::name::SharedNames;
-pub use self::name::{LocalName, NamedVoter, NodeName, Zone};
+pub use self::name::{LocalName, NodeName, ReportedName, ReportedVoter, Zone};
 pub use self::types::{
     Generation, Index, LogTime, Member, Position, Run, Runs, Sequence, Term, Version,
 };

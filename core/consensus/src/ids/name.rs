@@ -1,8 +1,10 @@
 //! Node names, which identify a restarted node that has a new key, and zone names.
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{Digest, PeerId};
+use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
+
+use super::Member;
 
 /// The digest of a node's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -16,11 +18,18 @@ impl NodeName {
     }
 }
 
+/// A voter, as another member reports it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ReportedVoter {
+    /// The voter.
+    pub member: Member,
+    /// The voter's name, if the addressee is not a voter and may never meet it.
+    pub name: Option<ReportedName>,
+}
+
 /// A voter's name, as another member reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct NamedVoter {
-    /// The voter.
-    pub peer: PeerId,
+pub struct ReportedName {
     /// The name of the voter's node.
     pub name: NodeName,
     /// The time since the voter's node started.

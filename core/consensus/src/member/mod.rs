@@ -62,7 +62,7 @@ use crate::context::Context;
 use crate::driver::{Claim, Redundancy, Registration, Status, StopReason};
 use crate::entries::{Deletions, Entry, Payload};
 use crate::generations::{
-    EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, voter_names,
+    EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, reported_voters,
 };
 use crate::ids::{Generation, Index, Member};
 use crate::limits::{DiskLevel, TurnRequest};
@@ -397,7 +397,7 @@ impl GroupMember {
             hello.commit = self.raft.commit();
             hello.succeeds = theirs.filter(|of| applied.status.descends_from(of));
             hello.winner = applied.status.winner();
-            hello.voter_names = voter_names(now, ctx, &self.raft, id);
+            hello.voters = reported_voters(now, ctx, &self.raft, id);
             hello.clock = self.clock.report(now, node);
             if self.awaits_space {
                 hello.disk = hello.disk.max(DiskLevel::Low);

@@ -539,9 +539,9 @@ pub struct Hello {
     pub winner: Option<Winner>,
     /// The name of the sender's node and its uptime, in an in-memory group.
     pub name: Option<(NodeName, Duration)>,
-    /// The names of the voters, if the addressee is not a voter and may never meet them.
+    /// The voters at `commit` and in all later configurations, in an in-memory group.
     #[serde(deserialize_with = "bounded_list::vec::<_, _, MEMBERS_MAX>")]
-    pub voter_names: Vec<crate::ids::NamedVoter>,
+    pub voters: Vec<crate::ids::ReportedVoter>,
     /// The sender's estimate of the monotonic clock of its generation.
     pub clock: Option<ClockReport>,
     /// The zone of the sender's node.

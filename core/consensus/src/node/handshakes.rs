@@ -10,7 +10,7 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use crate::config::{Config, TIME_MAX};
-use crate::context::Context;
+use crate::context::{Context, ReportedVoters};
 use crate::driver::Event;
 use crate::entries::{Difference, Seal, SharedOptions, Winner};
 use crate::ids::{Generation, Index, Member, Run};
@@ -365,7 +365,14 @@ impl Handshakes {
             let started_at = if ignores_uptime { now } else { now - uptime };
             ctx.names.insert(id, name, started_at, now);
         }
-        ctx.names.insert_reported(now, &hello.voter_names);
+        ctx.names.insert_reported(now, &hello.voters);
+        if let Some(generation) = envelope.generation {
+            ctx.record_reported_voters(ReportedVoters {
+                generation,
+                commit: hello.commit,
+                voters: hello.voters.iter().map(|it| it.member).collect(),
+            });
+        }
         let replaced = before.filter(|before| *before != envelope.from);
         HelloOutcome::Accepted {
             is_new_run,

@@ -235,7 +235,7 @@ impl LocalNode {
             succeeds: None,
             winner: None,
             name: ctx.name.map(|it| (it.name, now.since(it.since))),
-            voter_names: Vec::new(),
+            voters: Vec::new(),
             clock: None,
             zone: ctx.profile.zone,
             is_standby: ctx.profile.is_standby,

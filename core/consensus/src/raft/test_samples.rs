@@ -67,7 +67,7 @@ pub(crate) fn manifest(index: u64, chunks: usize) -> Manifest {
 }
 
 /// Returns a member whose log has the genesis entry followed by `entries`, none of them committed.
-pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
+pub(crate) fn member(entries: &[Entry]) -> (Context, Raft) {
     let identity = Identity {
         group: GroupId::from("test"),
         peer: PeerId::from_bytes([1; 32]),

@@ -187,7 +187,7 @@ fn hello() -> Hello {
         succeeds: None,
         winner: None,
         name: None,
-        voter_names: Vec::new(),
+        voters: Vec::new(),
         clock: None,
         zone: None,
         is_standby: false,

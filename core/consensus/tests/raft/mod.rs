@@ -252,6 +252,8 @@ scripts! {
         a_successor_must_start_after_its_predecessor
         a_successor_with_the_best_log_learns_whom_it_replaces
         successors_by_name_prove_a_failure
+        a_probe_corrects_an_outdated_report_of_the_voters
+        a_survivor_that_is_catching_up_waits_for_no_former_voter
         successors_recover_without_a_survivor
         a_backup_includes_unapplied_entries
         a_live_generation_outranks_its_automatic_recovery
@@ -268,6 +270,7 @@ scripts! {
         recovery_does_not_wait_for_an_unelectable_learner
         the_only_member_that_knows_of_a_change_waits
         a_member_that_is_catching_up_waits_for_its_leader
+        a_member_that_is_catching_up_waits_for_the_reported_voters
         a_member_with_a_stale_configuration_waits
         a_promise_fences_the_old_generation
         a_promise_to_a_failed_creator

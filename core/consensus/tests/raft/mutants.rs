@@ -448,6 +448,11 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "+   n1 read r at 9",
     ),
     (
+        Mutant::ReportedVotersIgnored,
+        "recovery/a_member_that_is_catching_up_waits_for_the_reported_voters",
+        "+ n6' Leader of Y",
+    ),
+    (
         Mutant::UnknownLeaderIgnored,
         "recovery/a_member_that_is_catching_up_waits_for_its_leader",
         "-   n1' has lost quorum in X, waits for n3",
