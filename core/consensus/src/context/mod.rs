@@ -14,6 +14,8 @@ mod names;
 mod peer;
 mod reported_voters;
 mod slowness;
+#[cfg(test)]
+pub(crate) mod test_samples;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn a_contact_before_the_start_of_the_reporter_is_not_reported() {
         let failed = PeerId::from_bytes([2; 32]);
-        let (mut ctx, _) = crate::raft::test_samples::member(&[]);
+        let mut ctx = crate::context::test_samples::context();
         let name = NodeName::of("server");
         ctx.names.insert(failed, name, Instant::ZERO, Instant::ZERO);
         let now = Instant::ZERO + Duration::from_secs(5);

@@ -50,13 +50,12 @@ mod tests {
 
     #[test]
     fn a_later_report_replaces_the_known_one_and_an_equal_one_extends_it() {
-        let (mut ctx, _) = crate::raft::test_samples::member(&[]);
+        let mut ctx = crate::context::test_samples::context();
         let member = |byte| Member {
             peer: PeerId::from_bytes([byte; 32]),
             incarnation: Incarnation::from_bytes([byte; 16]),
         };
-        let other = Generation(Digest::of("test", &[]));
-        let generation = ctx.generation().unwrap_or(other);
+        let generation = Generation(Digest::of("test", &[]));
         let mut record = |commit, voter| {
             ctx.record_reported_voters(ReportedVoters {
                 generation,

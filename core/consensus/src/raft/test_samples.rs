@@ -3,17 +3,13 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::SeedableRng;
-use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
+use smalti_base::id::{Digest, GroupId, Incarnation};
 use smalti_base::time::Instant;
 
 use super::log::Log;
 use super::state::Raft;
-use crate::config::{Config, LeadershipPreference};
 use crate::context::Context;
-use crate::driver::{Identity, MemberOptions};
-use crate::entries::{Capabilities, Configuration, Entry, Genesis, Payload, Rules, SEALS};
+use crate::entries::{Configuration, Entry, Genesis, Payload, Rules, SEALS};
 use crate::ids::{Generation, Index, Position, Runs, Term};
 use crate::storage::{HardState, Manifest, StagedChunk};
 
@@ -67,31 +63,12 @@ pub(crate) fn manifest(index: u64, chunks: usize) -> Manifest {
 }
 
 /// Returns a member whose log has the genesis entry followed by `entries`, none of them committed.
-pub(crate) fn member(entries: &[Entry]) -> (Context, Raft) {
-    let identity = Identity {
-        group: GroupId::from("test"),
-        peer: PeerId::from_bytes([1; 32]),
-        preference: LeadershipPreference::Normal,
-        name: None,
-    };
-    let capabilities = Capabilities {
-        machine: Rules::default().machine,
-        supported_release: 1,
-        requires_tickets: false,
-    };
-    let rng = ChaCha8Rng::seed_from_u64(1);
-    let mut ctx = Context::new(
-        Config::default(),
-        &identity,
-        &MemberOptions::default(),
-        capabilities,
-        None,
-        rng,
-    );
+pub(super) fn member(entries: &[Entry]) -> (Context, Raft) {
+    let mut ctx = crate::context::test_samples::context();
     let genesis = Genesis {
         retention: crate::entries::Retention::default(),
         rules: Rules::default(),
-        group: identity.group,
+        group: GroupId::from("test"),
         nonce: [0; 32],
         creator: ctx.me(),
         epoch: 0,
