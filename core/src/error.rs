@@ -53,6 +53,7 @@ classify! {
     type LinkError {
         Self::Refused { .. } | Self::Unauthenticated { .. } => PermissionDenied,
         Self::Hello { .. }
+        | Self::PeerTooOld { .. }
         | Self::Frame(_)
         | Self::Decode(_)
         | Self::Violation { .. } => Incompatible,

@@ -13,6 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::Machine;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Instant;
+use smalti_base::wire::WireVersion;
 use smalti_consensus::application::{
     ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
@@ -108,7 +109,7 @@ impl Group {
         };
         for n in 0..MEMBERS {
             for other in (0..MEMBERS).filter(|other| *other != n) {
-                group.members[n].handle(now, Input::Bonded(peer(other)));
+                group.members[n].handle(now, Input::Bonded(peer(other), WireVersion::LATEST));
             }
         }
         while group.leader().is_none() {

@@ -449,6 +449,19 @@ mutants! {
     HandshakeNotSampled: "a handshake provides the first RTT sample of a peer",
     StoppedRelayUsed: "a node uses no path through a relay that has stopped",
     SyncOmitsTombstones: "a catalog sync includes tombstones",
+    NewMessageSentToOldPeer: "a member receives no message of a later wire version than its own",
+    ReleaseRaisedEarly: "a group uses a new rules release only once an entry needs it",
+    GuessableNetworkExposed: "a node of a guessable network uses only the loopback interface",
+    DropSkipsShutdown: "returning from `main` waits for the shutdown of the node",
+    DataDirectoryUnused: "a node with a data directory stores its groups by default",
+    VoterAdoptsStorage: "only a member that cannot vote adopts the storage of its group",
+    DisklessLeaderAccepts: "a member that holds a durable group in memory accepts no commands",
+    StreamTypeIgnored: "a default stream connects only producers and consumers of one type",
+    LossyUpdateWritten: "an update never erases the fields that its type does not know",
+    LossyConditionAccepted: "a condition never matches a value that its type decodes only in part",
+    UndecodableMessageAppended: "a typed gateway appends only the messages that it can decode",
+    StateFingerprintsIgnored: "members report a difference between their serialized states",
+    EventOrderIgnored: "the order of a tuple, an array or a `Vec` in an event is compared",
 }
 
 /// A deliberate bug, a test that must detect it when it runs with a configuration of type `C`, and

@@ -84,6 +84,12 @@ pub enum LinkError {
     /// The peer violated the protocol.
     #[error("protocol violation: {0}")]
     Violation(String),
+    /// The message belongs to a later wire version than the peer's, and was not sent.
+    #[error("peer {} does not support this request; upgrade Smalti on that node", peer.short())]
+    PeerTooOld {
+        /// The peer.
+        peer: PeerId,
+    },
     /// This node is shutting down.
     #[error("this node is shutting down")]
     ShuttingDown,
@@ -114,6 +120,7 @@ impl LinkError {
             | Self::LocalPeer
             | Self::Unstable { .. }
             | Self::NoResponse { .. }
+            | Self::PeerTooOld { .. }
             | Self::Stream(_)
             | Self::Connection(_) => CloseCode::CANCELLED,
         }

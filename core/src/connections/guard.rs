@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smalti_base::id::Incarnation;
-use smalti_base::wire::ChannelBinding;
+use smalti_base::wire::{ChannelBinding, WireVersion};
 use smalti_discovery::connections::{ConnectionUse, SlotInput};
 
 use super::LinkError;
@@ -78,6 +78,11 @@ impl ConnectionGuard {
     /// Returns the peer's incarnation from its hello.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.0.admitted.peer_hello.incarnation
+    }
+
+    /// Returns the newest wire version that both ends of the connection support.
+    pub(crate) fn wire_version(&self) -> WireVersion {
+        self.0.admitted.peer_hello.wire_version
     }
 
     /// Returns the properties of the connection to which all proofs on it are bound.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use smalti_base::id::{Incarnation, NetworkId, PeerId};
 use smalti_base::wire::{
-    ChannelBinding, CloseCode, EXPORTER_LABEL, HELLO_LEN_MAX, Hello, NetworkSecret, Side, decode,
-    encode_frame,
+    ChannelBinding, CloseCode, EXPORTER_LABEL, HELLO_LEN_MAX, Hello, HelloError, NetworkSecret,
+    Side, VersionRange, WireVersion, decode, encode_frame,
 };
 
 use super::LinkError;
@@ -18,6 +18,8 @@ pub(crate) struct LocalIdentity {
     pub(crate) peer: PeerId,
     pub(crate) network: NetworkId,
     pub(crate) incarnation: Incarnation,
+    /// The newest wire version that this node offers.
+    pub(crate) wire_version: WireVersion,
     /// The secrets that this node accepts from peers. When this node dials, it proves that it knows
     /// the first secret.
     pub(crate) secrets: Vec<NetworkSecret>,
@@ -28,6 +30,8 @@ pub(crate) struct LocalIdentity {
 pub(super) struct PeerHello {
     pub(super) incarnation: Incarnation,
     pub(super) binding: ChannelBinding,
+    /// The newest version that both ends support.
+    pub(super) wire_version: WireVersion,
 }
 
 /// Sends a hello on the first stream of a connection, and validates the peer's hello.
@@ -93,7 +97,10 @@ async fn send_hello(
     local: &LocalIdentity,
     secret: Option<&NetworkSecret>,
 ) -> Result<(), LinkError> {
-    let hello = Hello::new(binding, local.network, secret, local.incarnation);
+    let hello = Hello {
+        versions: VersionRange::up_to(local.wire_version),
+        ..Hello::new(binding, local.network, secret, local.incarnation)
+    };
     let mut frame = BytesMut::new();
     encode_frame(&hello, HELLO_LEN_MAX, &mut frame)?;
     write_all(send, &mut frame.freeze()).await?;
@@ -113,15 +120,20 @@ async fn receive_hello<'a>(
         Err(FrameReadError::Frame(error)) => return Err(error.into()),
     };
     let hello: Hello = decode(&frame)?;
+    let refused = |error: HelloError| LinkError::Hello {
+        peer: binding.peer,
+        error: error.into(),
+    };
     let proved = hello
         .verify(binding, local.network, &local.secrets)
-        .map_err(|error| LinkError::Hello {
-            peer: binding.peer,
-            error: error.into(),
-        })?;
+        .map_err(refused)?;
+    let wire_version = hello
+        .negotiate(VersionRange::up_to(local.wire_version))
+        .map_err(refused)?;
     let peer_hello = PeerHello {
         incarnation: hello.incarnation,
         binding: *binding,
+        wire_version,
     };
     Ok((peer_hello, proved))
 }

@@ -11,7 +11,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, CloseCode, append_frame, append_header, decode, encode_frame};
+use smalti_base::wire::{
+    Alpn, CloseCode, WireVersion, append_frame, append_header, decode, encode_frame,
+};
 use tokio_util::sync::CancellationToken;
 
 use super::framed::{FrameReadError, FrameReader, write_all};
@@ -59,6 +61,12 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     const MESSAGE_LEN_MAX: usize;
     /// The message type for both directions.
     type Message: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Returns the wire version that has introduced `message`, or its newest part. A link refuses
+    /// to send the message to an older peer.
+    fn since(_message: &Self::Message) -> WireVersion {
+        WireVersion::default()
+    }
 }
 
 /// A typed, framed, bidirectional stream of protocol `P` to one peer.
@@ -181,12 +189,22 @@ impl<P: Protocol> LinkSender<P> {
         self.guard.connection()
     }
 
+    /// Returns whether the peer's wire version includes `message`.
+    pub(crate) fn supports(&self, message: &P::Message) -> bool {
+        P::since(message) <= self.guard.wire_version()
+    }
+
     /// Queues `message` for the next [`flush`](Self::flush).
     ///
     /// # Errors
-    /// Returns [`LinkError::Frame`] if the message does not fit into a frame. The link remains
-    /// usable.
+    /// Returns [`LinkError::Frame`] if the message does not fit into a frame, and
+    /// [`LinkError::PeerTooOld`] if the peer does not [support](Self::supports) it. The link
+    /// remains usable.
     pub(crate) fn queue(&mut self, message: &P::Message) -> Result<(), LinkError> {
+        // The peer would close the connection, which other links share.
+        if !self.supports(message) {
+            return Err(LinkError::PeerTooOld { peer: self.peer() });
+        }
         Ok(encode_frame(message, P::MESSAGE_LEN_MAX, &mut self.queued)?)
     }
 

@@ -333,7 +333,10 @@ impl Connections {
     /// Creates the connection of this node to itself, for streams, functions and group events.
     fn connect_to_self(&self, protocol: Alpn) {
         let LocalIdentity {
-            peer, incarnation, ..
+            peer,
+            incarnation,
+            wire_version,
+            ..
         } = self.0.local;
         // The connection has no keys, and its proofs never leave the process.
         let binding = ChannelBinding {
@@ -344,6 +347,7 @@ impl Connections {
         let hello = PeerHello {
             incarnation,
             binding,
+            wire_version,
         };
         self.install(Arc::new(Loopback::new(peer, protocol)), hello);
     }

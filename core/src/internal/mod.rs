@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use smalti_base::id::{PeerId, SecretKey};
 use smalti_base::wire::Alpn;
+pub use smalti_base::wire::WireVersion;
 pub use smalti_consensus::bonds::InternalBondSettings;
 pub use smalti_consensus::config::InternalSettings;
 pub use smalti_consensus::driver::TransferError;
@@ -26,6 +27,12 @@ pub const RECOMMENDED_SECRET_LEN: usize = NetworkBuilder::RECOMMENDED_SECRET_LEN
 /// so it may skip the bootstrap wait.
 pub fn with_unused_key(builder: NetworkBuilder, key: impl Into<SecretKey>) -> NetworkBuilder {
     builder.with_unused_key(key.into())
+}
+
+/// Makes the node offer no wire version after `newest`, so that a test can emulate an older node.
+pub const fn with_wire_version(mut builder: NetworkBuilder, newest: WireVersion) -> NetworkBuilder {
+    builder.wire_version = newest;
+    builder
 }
 
 /// Returns whether the node's key was generated at startup and exists only in memory.

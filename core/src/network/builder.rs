@@ -12,6 +12,7 @@ use std::sync::Arc;
 use smalti_base::Error;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::Duration;
+use smalti_base::wire::WireVersion;
 use smalti_consensus::bonds;
 use smalti_discovery::{BootstrapPeer, ConfigBuilder, OneOrMany};
 
@@ -66,6 +67,8 @@ pub struct NetworkBuilder {
     uses_dht: bool,
     relay_mode: Option<RelayMode>,
     is_relay: bool,
+    /// The newest wire version that the node offers. Only tests lower it.
+    pub(crate) wire_version: WireVersion,
     tuning: Tuning,
     /// Whether this is the builder of [`Network::for_test`].
     is_for_test: bool,
@@ -112,6 +115,7 @@ impl NetworkBuilder {
             uses_dht: false,
             relay_mode: None,
             is_relay: false,
+            wire_version: WireVersion::LATEST,
             tuning: Tuning::default(),
             is_for_test: false,
             config: Box::default(),

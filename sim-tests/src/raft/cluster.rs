@@ -724,7 +724,7 @@ impl Environment<MemberDriver> for RaftCluster {
 
     fn digest(input: &Input) -> u64 {
         let fields = match input {
-            Input::Bonded(peer)
+            Input::Bonded(peer, _)
             | Input::Unbonded(peer)
             | Input::Reachable(peer)
             | Input::Unreachable(peer)

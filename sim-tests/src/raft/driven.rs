@@ -96,6 +96,7 @@ impl Machine for MemberDriver {
 mod tests {
     use smalti_base::id::GroupId;
     use smalti_base::unique_id;
+    use smalti_base::wire::WireVersion;
     use smalti_consensus::config::Config;
     use smalti_consensus::testing::{Boot, RegisterOptions, Registers};
     use smalti_sim::NodeIndex;
@@ -126,7 +127,7 @@ mod tests {
         let mut driver = driver(batch_window);
         let others = [1, 2].map(|node| peer(NodeIndex(node)));
         for other in others {
-            driver.handle(Instant::ZERO, Input::Bonded(other));
+            driver.handle(Instant::ZERO, Input::Bonded(other, WireVersion::LATEST));
             assert!(driver.is_batching() && driver.poll_output().is_none());
         }
         let due = driver.poll_timeout().map(|(at, _)| at);

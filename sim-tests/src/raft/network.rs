@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
+use smalti_base::wire::WireVersion;
 use smalti_consensus::driver::Input;
 use smalti_consensus::entries::Entry;
 use smalti_consensus::messages::{Envelope, Message, Priority};
@@ -310,7 +311,7 @@ impl BondedNetwork {
         if before.is_some() && !chance(&mut self.rng, self.rules.replaced_ppm) {
             ctx.deliver(node, Input::Unbonded(peer(other)));
         }
-        ctx.deliver(node, Input::Bonded(peer(other)));
+        ctx.deliver(node, Input::Bonded(peer(other), WireVersion::LATEST));
         if self.rules.unreachable_after.is_some() {
             ctx.deliver(node, Input::Reachable(peer(other)));
         }

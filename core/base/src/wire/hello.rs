@@ -4,7 +4,9 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-use super::{ChannelBinding, CloseCode, Proof, ProofKey, Purpose};
+use super::{
+    ChannelBinding, CloseCode, Proof, ProofKey, Purpose, VersionRange, WIRE_VERSIONS, WireVersion,
+};
 use crate::id::{Incarnation, NetworkId, derive_once};
 use crate::time::Duration;
 
@@ -13,30 +15,6 @@ pub const HELLO_LEN_MAX: usize = 4 * 1_024;
 
 /// The time for which each side waits for the peer's hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The supported versions of all wire formats that are not versioned separately.
-///
-/// Two nodes are compatible if their ranges overlap. Raising `min` prevents rolling upgrades from
-/// older versions.
-pub const WIRE_VERSIONS: VersionRange = VersionRange { min: 17, max: 17 };
-
-/// An inclusive range of wire protocol versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VersionRange {
-    /// The oldest supported version.
-    pub min: u16,
-    /// The newest supported version.
-    pub max: u16,
-}
-
-impl VersionRange {
-    /// Returns the newest version in both ranges, or `None` if the ranges do not overlap.
-    #[must_use]
-    pub fn newest_common(self, other: Self) -> Option<u16> {
-        let newest = self.max.min(other.max);
-        (newest >= self.min.max(other.min)).then_some(newest)
-    }
-}
 
 /// The first message in each direction, which proves that the sender belongs to the network.
 ///
@@ -126,13 +104,17 @@ impl Hello {
         if proved.is_none() && !is_open {
             return Err(HelloError::NotAdmitted);
         }
-        match self.versions.newest_common(WIRE_VERSIONS) {
-            Some(_) => Ok(proved),
-            None => Err(HelloError::WrongVersion {
-                ours: WIRE_VERSIONS,
-                theirs: self.versions,
-            }),
-        }
+        self.negotiate(WIRE_VERSIONS).map(|_| proved)
+    }
+
+    /// Returns the version that the sender and a node with the versions `ours` use.
+    ///
+    /// # Errors
+    /// [`HelloError::WrongVersion`] if the nodes have no wire version in common.
+    pub fn negotiate(&self, ours: VersionRange) -> Result<WireVersion, HelloError> {
+        let theirs = self.versions;
+        let common = ours.newest_common(theirs);
+        common.ok_or(HelloError::WrongVersion { ours, theirs })
     }
 }
 
@@ -248,13 +230,5 @@ mod tests {
         assert_eq!(elsewhere.unwrap_err().close_code(), CloseCode::NOT_ADMITTED);
         let error = verified(&future, &[]).unwrap_err();
         assert_eq!(error.close_code(), CloseCode::WRONG_VERSION);
-    }
-
-    #[test]
-    fn newest_common_version_is_selected() {
-        let range = |min, max| VersionRange { min, max };
-        assert_eq!(range(1, 3).newest_common(range(2, 9)), Some(3));
-        assert_eq!(range(2, 9).newest_common(range(1, 2)), Some(2));
-        assert_eq!(range(1, 1).newest_common(range(2, 3)), None);
     }
 }

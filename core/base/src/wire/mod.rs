@@ -14,6 +14,7 @@ mod hello;
 mod host_addr;
 mod peer_addr;
 mod proof;
+mod version;
 
 pub use alpn::{Alpn, Side};
 pub use chunks::Chunks;
@@ -22,12 +23,11 @@ pub use codec::{WireDecodeError, WireEncodeError, decode, encode, encode_into, e
 pub use frame::{
     FRAME_HEADER_LEN, FrameBuffer, FrameError, append_frame, append_header, encode_frame,
 };
-pub use hello::{
-    HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloError, NetworkSecret, VersionRange, WIRE_VERSIONS,
-};
+pub use hello::{HELLO_LEN_MAX, HELLO_TIMEOUT, Hello, HelloError, NetworkSecret};
 pub use host_addr::HostAddr;
 pub use peer_addr::{ADDRESSES_MAX, PeerAddr, parse_addresses};
 pub use proof::{ChannelBinding, EXPORTER_LABEL, Proof, ProofKey, Purpose, Transcript};
+pub use version::{VersionRange, WIRE_VERSIONS, WireVersion};
 
 /// The capacity in bytes with which a buffer for one message starts. A buffer that grows from zero
 /// needs five allocations to reach this size.

@@ -6,7 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{CloseCode, Side, WireVersion};
 
 use super::messages::{Frame, LinkStream};
 use crate::keys::{GroupKey, WriteAccess};
@@ -105,6 +105,8 @@ pub enum Input {
         /// The connection's TLS keying material, exported with
         /// [`EXPORTER_LABEL`](smalti_base::wire::EXPORTER_LABEL).
         exporter: [u8; 32],
+        /// The wire version of the connection.
+        version: WireVersion,
     },
     /// The dial that [`Output::Dial`] requested has failed.
     DialFailed(PeerId),
@@ -264,6 +266,8 @@ pub enum Event {
         group: GroupId,
         /// The member.
         peer: PeerId,
+        /// The wire version of the bond's link, which limits the messages that may be sent.
+        version: WireVersion,
     },
     /// The bond has ended.
     Unbonded {

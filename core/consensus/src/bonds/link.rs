@@ -7,7 +7,7 @@ use smalti_base::id::{GroupId, PeerId, Signature};
 use smalti_base::mutant;
 use smalti_base::tie_break::Candidate;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{ChannelBinding, CloseCode, Proof, Purpose};
+use smalti_base::wire::{ChannelBinding, CloseCode, Proof, Purpose, WireVersion};
 
 use super::io::{BondRefusal, BondState, Event, LinkId, Output, UnbondReason};
 use super::messages::{Item, LinkStream};
@@ -41,6 +41,7 @@ pub(super) struct BondLink {
     pub(super) candidate: Candidate,
     peer: PeerId,
     binding: ChannelBinding,
+    version: WireVersion,
     /// The state of each group in which either end has offered a bond. An entry is retained after
     /// this node leaves the group, because the peer may keep sending until it learns of the
     /// departure. Those messages must not be treated as protocol violations.
@@ -142,6 +143,7 @@ impl BondLink {
         peer: PeerId,
         candidate: Candidate,
         exporter: [u8; 32],
+        version: WireVersion,
         shared: &mut BondsContext,
     ) -> Self {
         let binding = ChannelBinding {
@@ -154,6 +156,7 @@ impl BondLink {
             candidate,
             peer,
             binding,
+            version,
             bonds: BTreeMap::new(),
             held: BTreeMap::new(),
             bonded: 0,
@@ -634,6 +637,7 @@ impl BondLink {
         shared.event(Event::Bonded {
             group,
             peer: self.peer,
+            version: self.version,
         });
     }
 

@@ -9,7 +9,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::tie_break::{Candidate, Resolution};
 use smalti_base::time::Instant;
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{CloseCode, Side, WireVersion};
 use smalti_base::{Machine, tie_break};
 
 use super::config::Config;
@@ -215,6 +215,7 @@ impl Bonds {
         peer: PeerId,
         new: Candidate,
         exporter: [u8; 32],
+        version: WireVersion,
     ) {
         let local = self.shared.local;
         if peer == local || self.has_too_many_guests(peer) {
@@ -235,7 +236,7 @@ impl Bonds {
                 }),
                 Some(Resolution::RetireOld | Resolution::CloseOld) | None => {
                     peer.close_link(replaced, shared);
-                    let link = BondLink::new(now, id, peer.id, new, exporter, shared);
+                    let link = BondLink::new(now, id, peer.id, new, exporter, version, shared);
                     peer.set_link(link);
                 }
             }
@@ -474,9 +475,10 @@ impl Machine for Bonds {
                 incarnation,
                 side,
                 exporter,
+                version,
             } => {
                 let candidate = Candidate { incarnation, side };
-                self.link_opened(now, link, peer, candidate, exporter);
+                self.link_opened(now, link, peer, candidate, exporter, version);
             }
             Input::DialFailed(peer) => {
                 self.with_peer(now, peer, |peer, _| peer.dial_failed());

@@ -19,7 +19,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::{Adapter, Network, Packet};
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::Side;
+use smalti_base::wire::{Side, WireVersion};
 
 pub use self::node::{BondsNode, instant_transport};
 use self::order::OrderChecker;
@@ -251,6 +251,7 @@ impl BondNetwork {
             incarnation: self.incarnations[&peer],
             side,
             exporter,
+            version: WireVersion::LATEST,
         });
         // The dialer learns of the link after the acceptor, so that the two ends see simultaneous
         // dials in different orders.

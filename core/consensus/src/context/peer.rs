@@ -2,6 +2,7 @@
 
 use smalti_base::id::Incarnation;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 
 use crate::config::LeadershipPreference;
 use crate::ids::{Generation, Index, Run, Zone};
@@ -55,6 +56,8 @@ pub(crate) struct RaftPeer {
     pub(crate) leader_timeout: Duration,
     /// The latest release of the rules that the peer supports.
     pub(crate) supported_release: u16,
+    /// The wire version of the bond.
+    pub(crate) wire_version: WireVersion,
     pub(crate) liveness: Liveness,
     /// The time of its last message, or a later time at which it was certainly alive.
     pub(crate) last_contact: Instant,

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 
 use super::creation::{Claim, Creation};
 use super::jobs::{Job, JobId, JobResult};
@@ -19,8 +20,8 @@ use crate::storage::{Damage, InstallError, StorageError, Write};
 /// An input to a group's state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// A bond with the peer was established, so messages can be sent to it.
-    Bonded(PeerId),
+    /// A bond with the peer was established, so messages of this wire version can be sent to it.
+    Bonded(PeerId, WireVersion),
     /// The bond with the peer has ended.
     Unbonded(PeerId),
     /// The failure detector reports a bonded peer as reachable. If the peer fails later, the driver

@@ -3,6 +3,7 @@
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 
 use super::lifecycle::Lifecycle;
 use super::machine::GroupMachine;
@@ -63,7 +64,7 @@ impl GroupMachine {
         self.with_member(|member, node| member.raft_mut().record_input(&node.ctx, now, kind));
         let node = &mut self.node;
         match input {
-            Input::Bonded(peer) => self.on_bonded(now, peer),
+            Input::Bonded(peer, version) => self.on_bonded(now, peer, version),
             Input::Unbonded(peer) => self.on_unbonded(now, peer)?,
             Input::Paused(pause) => {
                 node.ctx.slowness.record_pause(&node.ctx.config, &pause);
@@ -286,13 +287,17 @@ impl GroupMachine {
 
     // ---- Connections ----
 
-    fn on_bonded(&mut self, now: Instant, peer: PeerId) {
+    fn on_bonded(&mut self, now: Instant, peer: PeerId, wire_version: WireVersion) {
         if peer == self.node.ctx.me().peer {
             return;
         }
         self.forget_peer(now, peer);
         let node = &mut self.node;
-        node.ctx.peers.insert(peer, RaftPeer::default());
+        let bonded = RaftPeer {
+            wire_version,
+            ..RaftPeer::default()
+        };
+        node.ctx.peers.insert(peer, bonded);
         node.handshakes.connected(now, peer);
         node.versions.connection_changed(peer);
         node.versions.announce(&mut node.ctx, peer);
@@ -421,12 +426,22 @@ impl GroupMachine {
     /// Treats a peer that has become incompatible as if it had not sent a hello.
     fn ignore_peer(&mut self, now: Instant, id: PeerId) {
         let known = self.node.ctx.peers.get(&id);
-        let Some(&RaftPeer { liveness, .. }) = known.filter(|it| it.incarnation.is_some()) else {
+        let Some(&RaftPeer {
+            liveness,
+            wire_version,
+            ..
+        }) = known.filter(|it| it.incarnation.is_some())
+        else {
             return;
         };
         self.forget_peer(now, id);
         let node = &mut self.node;
-        node.ctx.peers.entry(id).or_default().liveness = liveness;
+        let bonded = RaftPeer {
+            liveness,
+            wire_version,
+            ..RaftPeer::default()
+        };
+        node.ctx.peers.insert(id, bonded);
         node.handshakes.restart(now, &node.ctx.config, id);
     }
 

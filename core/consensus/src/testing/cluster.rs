@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use smalti_base::id::PeerId;
 use smalti_base::testing::{Adapter, Network};
 use smalti_base::time::{Duration, Instant, WallTime};
+use smalti_base::wire::WireVersion;
 
 use super::{Boot, Harness, Ledger, Node, Recorded};
 use crate::driver::{Creation, Input, Job, JobId, Output};
@@ -138,7 +139,7 @@ impl<H: Hooks> Cluster<H> {
 
     /// Notifies `node` of a new bond with `other`.
     pub fn bond(&mut self, node: usize, other: usize) {
-        self.input(node, Input::Bonded(peer(other)));
+        self.input(node, Input::Bonded(peer(other), WireVersion::LATEST));
     }
 
     /// Notifies `node` that its bond with `other` has ended.

@@ -159,7 +159,7 @@ impl Harness {
             }
             Input::Leave | Input::LeaveBy(_) | Input::Depart => ledger.record_leaving(*peer),
             Input::ShutDownBy(_) if !node.is_durable => ledger.record_leaving(*peer),
-            Input::Bonded(other) => {
+            Input::Bonded(other, _) => {
                 node.bonds.insert(*other);
             }
             Input::Unbonded(other) => {

@@ -1,6 +1,7 @@
 //! Tests that a member rejects protocol violations without panicking.
 
 use smalti_base::id::{Digest, PeerId};
+use smalti_base::wire::WireVersion;
 use smalti_consensus::driver::{Input, Output};
 use smalti_consensus::entries::Entry;
 use smalti_consensus::ids::{Generation, Index, Position, Term};
@@ -13,7 +14,7 @@ const HOSTILE: PeerId = PeerId::from_bytes([2; 32]);
 /// Returns a member that has joined the generation of the hostile peer.
 fn victim() -> Single {
     let mut victim = single();
-    victim.input(Input::Bonded(HOSTILE));
+    victim.input(Input::Bonded(HOSTILE, WireVersion::LATEST));
     receive(&mut victim, Message::Hello(Box::new(hello())));
     assert!(victim.machine.status().generation.is_some());
     victim

@@ -8,6 +8,7 @@ use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 use smalti_consensus::application::{ApplyContext, FrozenState, OutputsBuilder, ReplicatedState};
 use smalti_consensus::config::{Config, Storage};
 use smalti_consensus::driver::{Creation, Event, Input, Output, ReadId, StopReason, WriteId};
@@ -129,7 +130,7 @@ fn follower_with(config: Config) -> (Subject, Vec<Output>) {
 }
 
 fn connect(subject: &mut Subject, peer: PeerId, generation: Generation) -> Vec<Output> {
-    let mut outputs = subject.input(Input::Bonded(peer));
+    let mut outputs = subject.input(Input::Bonded(peer, WireVersion::LATEST));
     let mut hello = hello();
     hello.options.storage = subject.machine.config().storage;
     let mut envelope = envelope(subject, peer, Message::Hello(Box::new(hello)));
@@ -324,8 +325,14 @@ fn versions_are_exchanged_on_connection_and_forwarded() {
         version: 1,
     }));
     let mut subject = start(Storage::InMemory);
-    assert_eq!(announced(subject.input(Input::Bonded(A))), [(A, ME)]);
-    assert_eq!(announced(subject.input(Input::Bonded(B))), [(B, ME)]);
+    assert_eq!(
+        announced(subject.input(Input::Bonded(A, WireVersion::LATEST))),
+        [(A, ME)]
+    );
+    assert_eq!(
+        announced(subject.input(Input::Bonded(B, WireVersion::LATEST))),
+        [(B, ME)]
+    );
 
     assert!(subject.machine.poll_version_limit().is_none());
     let outputs = receive(&mut subject, A, version_of_a);

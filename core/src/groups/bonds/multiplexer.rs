@@ -16,7 +16,7 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::liveness::Traffic;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Instant;
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{CloseCode, Side, WireVersion};
 use smalti_base::{Machine, wire};
 use smalti_consensus::bonds;
 use smalti_consensus::bonds::{
@@ -55,7 +55,7 @@ const DEPARTED_MESSAGE_LEN_MAX: usize = 64 << 10;
 /// links do, but must not drop other events.
 pub(in crate::groups) trait BondInbox: Send + Sync + 'static {
     /// Called when a bond with `peer` is established.
-    fn bonded(&self, peer: PeerId);
+    fn bonded(&self, peer: PeerId, version: WireVersion);
     /// Called when the bond with `peer` has ended.
     fn unbonded(&self, peer: PeerId);
     /// Called when a bonded peer becomes reachable or unreachable.
@@ -344,6 +344,7 @@ impl BondMultiplexer {
         let peer = link.control.peer();
         let incarnation = link.control.guard().incarnation();
         let exporter = link.control.guard().binding().exporter;
+        let version = link.control.guard().wire_version();
         let mut turn = self.turn();
         turn.state.links_opened += 1;
         let id = LinkId(turn.state.links_opened);
@@ -355,6 +356,7 @@ impl BondMultiplexer {
             incarnation,
             side,
             exporter,
+            version,
         });
         drop(turn);
         parts.start(id, self, &self.0.tasks);
@@ -581,7 +583,11 @@ impl Turn<'_> {
 
     fn notify_group(&mut self, event: &Event) {
         match *event {
-            Event::Bonded { group, peer } => {
+            Event::Bonded {
+                group,
+                peer,
+                version,
+            } => {
                 tracing::debug!(group = %group.short(), peer = %peer.short(), "bonded");
                 let liveness = self.multiplexer.0.connections.liveness();
                 let watch = || (liveness.watch(peer, Traffic::Heartbeats), BTreeSet::new());
@@ -592,7 +598,7 @@ impl Turn<'_> {
                     .1
                     .insert(group);
                 if let Some(inbox) = self.state.inboxes.get(&group) {
-                    inbox.bonded(peer);
+                    inbox.bonded(peer, version);
                     inbox.reachable(peer, !self.state.suspects.contains(&peer));
                 }
             }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
@@ -152,8 +153,8 @@ impl Mailbox {
 }
 
 impl BondInbox for Mailbox {
-    fn bonded(&self, peer: PeerId) {
-        self.input(Input::Bonded(peer));
+    fn bonded(&self, peer: PeerId, version: WireVersion) {
+        self.input(Input::Bonded(peer, version));
     }
 
     fn unbonded(&self, peer: PeerId) {

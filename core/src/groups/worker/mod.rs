@@ -436,7 +436,7 @@ impl GroupWorker {
             }
         };
         match input {
-            Input::Bonded(peer) => {
+            Input::Bonded(peer, _) => {
                 self.bonded.insert(peer);
                 self.notice(GroupEvent::Bonded(peer));
                 self.log.reachability(&self.published, peer, true);

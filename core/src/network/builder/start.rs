@@ -102,6 +102,7 @@ impl NetworkBuilder {
             peer: state.secret_key.peer_id(),
             network: self.network,
             incarnation,
+            wire_version: self.wire_version,
             secrets,
         };
         let (relay_requests, relay_request_receiver) = mpsc::unbounded_channel();

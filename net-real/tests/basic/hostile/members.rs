@@ -16,7 +16,7 @@ use smalti_base::Machine;
 use smalti_base::id::{GroupId, Incarnation, NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
-use smalti_base::wire::{FrameBuffer, Side};
+use smalti_base::wire::{FrameBuffer, Side, WireVersion};
 use smalti_consensus::bonds::{
     Bonds, FRAME_LEN_MAX, GROUPS_ALPN, Input, Item, LinkId, LinkStream, Output, StreamHeader,
     decode,
@@ -207,6 +207,7 @@ impl Attacker {
                 incarnation: Incarnation::from_bytes([1; 16]),
                 side: Side::Dialer,
                 exporter: exported.expect("the connection is up"),
+                version: WireVersion::LATEST,
             },
         ] {
             bonds.handle(now, input);

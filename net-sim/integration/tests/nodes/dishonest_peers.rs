@@ -15,7 +15,9 @@ use rand_chacha::ChaCha8Rng;
 use serde::Serialize;
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, PeerId, SecretKey, UniqueId};
 use smalti_base::time::Instant;
-use smalti_base::wire::{self, Alpn, ChannelBinding, CloseCode, Hello, NetworkSecret, Side};
+use smalti_base::wire::{
+    self, Alpn, ChannelBinding, CloseCode, Hello, NetworkSecret, Side, WireVersion,
+};
 use smalti_base::{Machine, Mutant};
 use smalti_consensus::bonds::{self, Bonds, GROUPS_ALPN, Item, LinkId};
 use smalti_consensus::clients::{
@@ -246,6 +248,7 @@ fn offer(binding: ChannelBinding, access: WriteAccess) -> Bytes {
             incarnation: INCARNATION,
             side: Side::Acceptor,
             exporter: binding.exporter,
+            version: WireVersion::LATEST,
         },
     ];
     for input in inputs {

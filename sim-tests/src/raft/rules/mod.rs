@@ -151,7 +151,7 @@ impl RuleChecker {
     pub(super) fn before_input(&mut self, input: &Input) -> Option<ReceivedMessage> {
         let mut received = None;
         match input {
-            Input::Bonded(peer) => self.senders.forget_bond(peer),
+            Input::Bonded(peer, _) => self.senders.forget_bond(peer),
             Input::Unbonded(peer) => {
                 self.senders.forget_bond(peer);
                 self.follower.suspect(peer);

@@ -6,7 +6,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side};
+use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side, WireVersion};
 
 use super::super::link::WASTED_OFFERS_MAX;
 use super::super::machine::GUESTS_MAX;
@@ -66,6 +66,7 @@ impl BondFixture {
             [Event::Bonded {
                 group: group(1),
                 peer: PEER,
+                version: WireVersion::LATEST
             }]
         );
         case
@@ -78,6 +79,7 @@ impl BondFixture {
             incarnation: Incarnation::from_bytes([incarnation; 16]),
             side: Side::Acceptor,
             exporter,
+            version: WireVersion::LATEST,
         });
     }
 
@@ -89,6 +91,7 @@ impl BondFixture {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Dialer,
             exporter: EXPORTER,
+            version: WireVersion::LATEST,
         });
     }
 
@@ -294,6 +297,7 @@ fn proofs_for_another_link_are_refused() {
         let bonded = Event::Bonded {
             group: group(2),
             peer: PEER,
+            version: WireVersion::LATEST,
         };
         assert_eq!(case.events(), [bonded], "{description}");
         assert_eq!(case.closed(), None, "{description}");
@@ -344,6 +348,7 @@ fn offer_for_an_unknown_group_is_refused() {
         [Event::Bonded {
             group: group(1),
             peer: PEER,
+            version: WireVersion::LATEST
         }]
     );
     assert_eq!(case.driver.machine.stats().not_member, 1);
@@ -688,7 +693,14 @@ fn unanswered_offer_is_retried_with_backoff() {
     // Even a late reply establishes the bond.
     case.receive(&[answer(1, 1)]);
     let group = group(1);
-    assert_eq!(case.events(), [Event::Bonded { group, peer: PEER }]);
+    assert_eq!(
+        case.events(),
+        [Event::Bonded {
+            group,
+            peer: PEER,
+            version: WireVersion::LATEST
+        }]
+    );
 }
 
 #[test]
@@ -752,6 +764,7 @@ fn link_of_a_restarted_peer_replaces_the_old_link() {
         [Event::Bonded {
             group: group(1),
             peer: PEER,
+            version: WireVersion::LATEST
         }]
     );
 }
@@ -788,6 +801,7 @@ fn debug_output_omits_secrets() {
         incarnation: Incarnation::from_bytes([1; 16]),
         side: Side::Dialer,
         exporter: EXPORTER,
+        version: WireVersion::LATEST,
     };
     let shown = format!("{joined:?} {opened:?}");
     assert!(

@@ -1,7 +1,7 @@
 //! Tests that genuine proofs cannot be reflected or replayed.
 
 use smalti_base::id::{Incarnation, PeerId};
-use smalti_base::wire::Side;
+use smalti_base::wire::{Side, WireVersion};
 
 use super::super::*;
 use super::hostile::{BondFixture, EXPORTER, LOCAL, NOT_PROVED, PEER, refuse};
@@ -46,6 +46,7 @@ fn proof_of_another_connection_is_refused(config: Config) {
         incarnation: Incarnation::from_bytes([1; 16]),
         side: Side::Dialer,
         exporter: [8; 32],
+        version: WireVersion::LATEST,
     });
     let offer = offer_to(&mut peer, LOCAL);
     let mut case = BondFixture::of(LOCAL, config);

@@ -3,7 +3,7 @@
 use smalti_base::id::Incarnation;
 use smalti_base::testing::Adapter;
 use smalti_base::time::Duration;
-use smalti_base::wire::{CloseCode, Side};
+use smalti_base::wire::{CloseCode, Side, WireVersion};
 
 use super::super::*;
 use super::hostile::{BondFixture, EXPORTER, LOCAL, PEER, refuse};
@@ -98,6 +98,7 @@ fn assert_ticket_is_required(config: Config) {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Dialer,
             exporter: EXPORTER,
+            version: WireVersion::LATEST,
         });
         let groups = [group(1)].into();
         peer.input(Input::Peer {

@@ -5,7 +5,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId, Signature};
 use smalti_base::testing::{Adapter, Driver};
 use smalti_base::time::Instant;
-use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side};
+use smalti_base::wire::{ChannelBinding, CloseCode, Purpose, Side, WireVersion};
 
 use super::super::link::{WASTED_OFFERS_MAX, WRITE_PROOF_COST};
 use super::super::messages::FrameBuilder;
@@ -59,6 +59,7 @@ impl WriterFixture {
             incarnation: Incarnation::from_bytes([1; 16]),
             side: Side::Acceptor,
             exporter: EXPORTER,
+            version: WireVersion::LATEST,
         });
         Self { driver }
     }
@@ -271,6 +272,7 @@ fn holders_of_the_write_key_bond_in_either_dial_direction() {
         let bonded = Event::Bonded {
             group: group(1),
             peer: net.ids[with],
+            version: WireVersion::LATEST,
         };
         assert_eq!(
             net.node(at)
