@@ -71,12 +71,17 @@ pub trait Datum: Send + Sized + 'static {
     /// Returns the id of the default stream for this type.
     ///
     /// The default implementation derives the id from the [`schema`](Self::schema) digest. For
-    /// serde types, the id is derived from [`std::any::type_name`] without module paths, so that
-    /// different versions of a type use the same stream. Rust does not guarantee that this name is
-    /// stable, so deployed applications should set explicit stream ids.
+    /// serde types, the id is derived from [`std::any::type_name`] without module paths. Rust does
+    /// not guarantee that this name is stable, so deployed applications should set explicit stream
+    /// ids.
+    ///
+    /// Unrelated types can have the same default id. If a producer and a consumer both use a
+    /// default id, the producer therefore refuses the consumer unless their types have the same
+    /// full name, including the crate and the module. Names are not compared if either end calls
+    /// `with_stream_id`, even with this id, or if its type overrides this method with another id.
     #[must_use]
     fn stream_id() -> StreamId {
-        Digest::of("stream of a schema", &[Self::schema().as_bytes()]).into()
+        stream_of_schema(Self::schema())
     }
 
     /// Appends the encoded message to `out`. An implementation must not modify the existing
@@ -120,7 +125,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
     }
 
     fn stream_id() -> StreamId {
-        Digest::of("stream of a type", &[value::type_name::<T>().as_bytes()]).into()
+        stream_of_type::<T>()
     }
 
     #[inline]
@@ -136,6 +141,22 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> Datum for T {
     fn visit_fields(&self, fields: &mut Fields<'_>) {
         fields.serialize(self);
     }
+}
+
+fn stream_of_schema(schema: Digest) -> StreamId {
+    Digest::of("stream of a schema", &[schema.as_bytes()]).into()
+}
+
+fn stream_of_type<T>() -> StreamId {
+    Digest::of("stream of a type", &[value::type_name::<T>().as_bytes()]).into()
+}
+
+/// Returns whether Smalti has derived the stream id of `D`, so that the application has not chosen
+/// it.
+pub(crate) fn has_derived_id<D: Datum>() -> bool {
+    let stream = D::stream_id();
+    stream == stream_of_schema(D::schema())
+        || (D::schema() == serde_schema() && stream == stream_of_type::<D>())
 }
 
 /// Returns the [schema digest](Datum::schema) of all serde types.

@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{FunctionId, GroupId, PeerId, StreamId, Tag};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
-use smalti_base::wire::bounded_list;
+use smalti_base::wire::{WireVersion, bounded_list};
 use smalti_consensus::driver::Role;
 use smalti_consensus::ids::{Generation, Index, Term};
 use smalti_consensus::messages::MEMBERS_MAX;
+use smalti_messaging::streams::refusal_for;
 
 use super::protocol::{AdminMessage, Exchange, exchange};
 use crate::collections::CollectionKind;
@@ -265,6 +266,19 @@ impl GroupReport {
             collection: CollectionKind::find(groups, metrics.group),
             unavailable: metrics.unavailable,
             requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),
+        }
+    }
+}
+
+impl StreamReport {
+    /// Replaces the refusals that a peer of wire version `version` cannot decode.
+    pub(super) fn restrict_to(&mut self, version: WireVersion) {
+        for (refusal, count) in std::mem::take(&mut self.refused) {
+            let refusal = refusal_for(refusal, version);
+            match self.refused.iter_mut().find(|it| it.0 == refusal) {
+                Some((_, total)) => *total += count,
+                None => self.refused.push((refusal, count)),
+            }
         }
     }
 }

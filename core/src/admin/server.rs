@@ -92,7 +92,10 @@ impl AdminResponder {
         if let Some(permit) = &self.permit {
             permit.charge(reports.len() * REPORT_BYTES);
         }
-        for report in reports {
+        for mut report in reports {
+            if let Report::Stream(stream) = &mut report {
+                stream.restrict_to(self.link.guard().wire_version());
+            }
             self.link.send(&AdminMessage::Report(report)).await?;
         }
         Ok(())

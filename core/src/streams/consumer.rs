@@ -27,7 +27,7 @@ use super::capacity::Capacity;
 use super::condition::StreamConditions;
 use super::consumer_worker;
 use super::error::TryRecvError;
-use super::handle::{Streams, name};
+use super::handle::{Streams, compared_type, name};
 use super::inbox::{ConsumerInbox, Delivery};
 use super::preference::Preference;
 use super::subscription_table::{Stats, SubscriptionTable};
@@ -516,7 +516,12 @@ impl<D: Datum> ConsumerBuilder<D> {
         }
     }
 
-    /// Sets the stream id. By default, the id is derived from the message type.
+    /// Sets the stream id. By default, the id is [derived](Datum::stream_id) from the message type.
+    ///
+    /// If neither end sets an id, a producer whose type has another name, crate or module
+    /// [refuses](super::SubscriptionRefusal::TypeDiffers) the consumer. If either end sets one, the
+    /// types are not compared. Pass `D::stream_id()` to skip the comparison without changing the
+    /// id.
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -830,6 +835,7 @@ impl Streams {
                     criteria: settings.criteria,
                     is_best_effort: settings.is_best_effort,
                 },
+                message_type: compared_type::<D>(settings.stream),
                 has_producer_limit: settings.config.max_producers.is_some(),
                 machine: ConsumerMachine::new(
                     Config {

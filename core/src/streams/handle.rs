@@ -11,11 +11,13 @@ use smalti_base::id::{Digest, PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::value;
-use smalti_base::wire::Alpn;
+use smalti_base::wire::{Alpn, WireVersion};
 use smalti_discovery::{EntryVersion, LocalChange};
 use smalti_messaging::datum::{Datum, serde_schema};
 use smalti_messaging::streams::sharing::Request;
-use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, StartAt, SubscriptionRefusal};
+use smalti_messaging::streams::{
+    HANDSHAKE_LEN_MAX, MessageType, STREAMS_ALPN, StartAt, SubscriptionRefusal,
+};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +47,10 @@ impl Protocol for Subscriptions {
     const ACCESS: Access = Access::Tickets;
     const MESSAGE_LEN_MAX: usize = HANDSHAKE_LEN_MAX;
     type Message = Request;
+
+    fn since(request: &Request) -> WireVersion {
+        request.since()
+    }
 }
 
 /// The entry point for creating producers, consumers and views.
@@ -144,6 +150,15 @@ pub(crate) fn start(
     }));
     tasks.spawn("accept subscriptions", streams.clone().accept(listener));
     streams
+}
+
+/// Returns the message type that a producer or consumer must compare with the other end. With an
+/// `explicit` id, the application has declared that the types of the stream belong together.
+pub(super) fn compared_type<D: Datum>(explicit: Option<StreamId>) -> Option<MessageType> {
+    match explicit {
+        Some(_) => None,
+        None => MessageType::of_default_stream::<D>(),
+    }
 }
 
 /// Returns the display name of a stream, which is the name of its id or otherwise of its serde

@@ -3,7 +3,7 @@
 //! A [`Producer`] announces its stream through gossip. Each [`Consumer`] of the stream discovers
 //! the producers and subscribes to them directly. A message can be of any type that implements
 //! [`Datum`], which includes all serde types. By default, the stream id is derived from the name of
-//! that type.
+//! that type, and both ends must then use the [same definition](Datum::stream_id) of it.
 //!
 //! - [`Criteria`] filter messages at the producer, and divide a stream into topics.
 //! - A [history](ProducerBuilder::with_history) retains messages for late and slow consumers.

@@ -26,7 +26,7 @@ use super::condition::StreamConditions;
 use super::error::{TrySendError, send_error};
 use super::fanout::PushError;
 use super::folding::{Fold, Folding};
-use super::handle::{Admission, RegisteredProducer, Streams, name};
+use super::handle::{Admission, RegisteredProducer, Streams, compared_type, name};
 use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
 use super::subscription_table::{Stats, SubscriptionTable};
 use super::undelivered::UndeliveredSink;
@@ -480,7 +480,11 @@ impl<D: Datum> ProducerBuilder<D> {
         Self { streams, settings }
     }
 
-    /// Sets the stream id. By default, the id is derived from the message type.
+    /// Sets the stream id. By default, the id is [derived](Datum::stream_id) from the message type.
+    ///
+    /// If neither end sets an id, the producer [refuses](super::SubscriptionRefusal::TypeDiffers) a
+    /// consumer whose type has another name, crate or module. If either end sets one, the types are
+    /// not compared. Pass `D::stream_id()` to skip the comparison without changing the id.
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.settings.stream = Some(stream.into());
         self
@@ -805,6 +809,9 @@ pub enum ProducerError<D> {
 impl Streams {
     /// Returns a producer of `D` for the stream that is named after the type.
     ///
+    /// The producer [refuses](super::SubscriptionRefusal::TypeDiffers) the consumers of other types
+    /// that have the same default id.
+    ///
     /// If this node already produces the stream, the result is another handle to that producer.
     /// Otherwise a producer with default settings is created. If that fails, the returned producer
     /// is closed, and sending or awaiting a condition returns the reason. Use
@@ -934,6 +941,10 @@ impl Streams {
             self.0.tasks.spawn("fold messages", folding);
         }
         let name = name::<D>(stream);
+        let config = Config {
+            message_type: compared_type::<D>(settings.stream),
+            ..settings.config
+        };
         let admission = Admission {
             gate: self.0.gates.open(&*name, settings.validators),
             reads_entries: !settings.predicates.is_empty(),
@@ -944,7 +955,7 @@ impl Streams {
             producer_worker::ProducerWorkerParams {
                 core: core.clone(),
                 app_events,
-                machine: ProducerMachine::new(settings.config, instance),
+                machine: ProducerMachine::new(config, instance),
                 predicates: settings.predicates,
                 gate: admission.gate.clone(),
                 online_when,

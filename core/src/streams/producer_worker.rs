@@ -292,6 +292,7 @@ impl MachineHost for ProducerWorker {
                     id,
                     peer: request.peer,
                     request: request.subscribe.clone(),
+                    message_type: request.message_type.clone(),
                     accepted: self.accepts(&request.peer),
                 };
                 self.requests.insert(id, request);
@@ -550,6 +551,7 @@ impl ProducerWorker {
             subscribe,
             start_at,
             channel,
+            ..
         }) = self.requests.remove(&id)
         else {
             return;

@@ -13,7 +13,8 @@ use smalti_messaging::streams::segment::{Progress, Segment};
 use smalti_messaging::streams::sharing::ChannelFrame;
 use smalti_messaging::streams::slow_consumers::{ReadState, StopDetector};
 use smalti_messaging::streams::{
-    Marker, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal,
+    Marker, MessageType, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
+    SubscriptionRefusal,
 };
 use tokio::sync::mpsc;
 
@@ -41,6 +42,7 @@ pub(super) struct SubscriptionReader {
     pub(super) tasks: Tasks,
     pub(super) receivers: SharedReceivers,
     pub(super) subscribe: Subscribe,
+    pub(super) message_type: Option<MessageType>,
     pub(super) start_at: StartAt,
     /// The version of this node's tickets.
     pub(super) tickets: Option<EntryVersion>,
@@ -107,7 +109,10 @@ impl SubscriptionReader {
             start_at: self.start_at,
             tickets: self.tickets,
         };
-        let channel = self.receivers.open(self.subscription.peer, request);
+        let peer = self.subscription.peer;
+        let channel = self
+            .receivers
+            .open(peer, request, self.message_type.clone());
         let guard = channel.connected().await?;
         let _ = self.subscription.guard.set(guard.clone());
         let guard = &*guard;

@@ -6,7 +6,7 @@ use smalti_base::id::PeerId;
 use smalti_discovery::Catalog;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::slow_consumers::ReadState;
-use smalti_messaging::streams::{StartAt, Subscribe};
+use smalti_messaging::streams::{MessageType, StartAt, Subscribe};
 
 use super::fanout::QueueStatus;
 use super::shared_sender::SendChannel;
@@ -37,6 +37,8 @@ pub(super) enum Event {
 pub(super) struct SubscriptionRequest {
     pub(super) peer: PeerId,
     pub(super) subscribe: Subscribe,
+    /// The consumer's message type, if the consumer uses its default stream id.
+    pub(super) message_type: Option<MessageType>,
     /// The position at which the subscription starts.
     pub(super) start_at: StartAt,
     pub(super) channel: Arc<SendChannel>,

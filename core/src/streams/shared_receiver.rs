@@ -8,11 +8,11 @@ use std::task::{Context, Poll, Waker};
 use bytes::BytesMut;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::wire::{CloseCode, encode_frame};
+use smalti_base::wire::{CloseCode, WireVersion, encode_frame};
 use smalti_messaging::streams::segment::{FRAME_LEN_MAX, SEGMENT_LEN};
 use smalti_messaging::streams::sharing::{ChannelFrame, ChannelId, Demultiplexer};
 use smalti_messaging::streams::slow_consumers::ReadState;
-use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, STREAMS_ALPN, SubscribeFrom};
+use smalti_messaging::streams::{HANDSHAKE_LEN_MAX, MessageType, STREAMS_ALPN, SubscribeFrom};
 use tokio_util::sync::CancellationToken;
 
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
@@ -70,20 +70,25 @@ impl SharedReceivers {
     }
 
     /// Adds a consumer to this node's subscription to `peer`, which is created if necessary.
-    pub(super) fn open(&self, peer: PeerId, request: SubscribeFrom) -> RecvChannel {
+    pub(super) fn open(
+        &self,
+        peer: PeerId,
+        request: SubscribeFrom,
+        message_type: Option<MessageType>,
+    ) -> RecvChannel {
         let key = (peer, request.subscribe.stream);
         let mut active = self.active.lock().ignore_poison();
         if let Some(shared) = active.get(&key) {
             let state = shared.lock();
             // A subscription whose last channel has been closed is about to end.
             if !state.channels.is_empty() {
-                let id = update(state, |channels| channels.open(request));
+                let id = update(state, |channels| channels.open(request, message_type));
                 let shared = shared.clone();
                 return RecvChannel { shared, id };
             }
         }
         let shared = Arc::<SharedReceiver>::default();
-        let id = shared.lock().channels.open(request);
+        let id = shared.lock().channels.open(request, message_type);
         active.insert(key, shared.clone());
         drop(active);
         let running = self.clone().run(key, shared.clone());
@@ -113,7 +118,7 @@ impl SharedReceivers {
         let (mut send, recv) = guard.connection().open().await?;
         let writing = async {
             // A producer that no longer reads requests may still have frames in flight.
-            let _ = shared.write(&mut send).await;
+            let _ = shared.write(&mut send, guard.wire_version()).await;
             std::future::pending().await
         };
         let result = crate::select! {
@@ -168,12 +173,16 @@ impl SharedReceiver {
         .await;
     }
 
-    async fn write(&self, send: &mut Box<dyn SendStream>) -> Result<(), LinkError> {
+    async fn write(
+        &self,
+        send: &mut Box<dyn SendStream>,
+        version: WireVersion,
+    ) -> Result<(), LinkError> {
         loop {
             self.until(Demultiplexer::has_requests).await;
             let mut frames = BytesMut::new();
             while frames.len() < SEGMENT_LEN
-                && let Some(request) = self.lock().channels.poll_request()
+                && let Some(request) = self.lock().channels.poll_request(version)
             {
                 encode_frame(&request, HANDSHAKE_LEN_MAX, &mut frames)?;
             }

@@ -181,11 +181,16 @@ impl SharedSender {
         while let Some(request) = next {
             self.update(request.channel(), |it| it.handle(&request))
                 .map_err(|error| requests.violation(LinkError::Violation(error.to_string())))?;
-            if let Request::Open(id, from) = request {
+            let message_type = match &request {
+                Request::OpenTyped(.., message_type) => Some(message_type.clone()),
+                _ => None,
+            };
+            if let Request::Open(id, from) | Request::OpenTyped(id, from, _) = request {
                 let shared = self.clone();
                 let request = SubscriptionRequest {
                     peer: requests.peer(),
                     subscribe: from.subscribe,
+                    message_type,
                     start_at: from.start_at,
                     channel: Arc::new(SendChannel { shared, id }),
                 };

@@ -257,7 +257,8 @@ impl<D: Datum, S: Fold<D>> ViewBuilder<D, S> {
         }
     }
 
-    /// Sets the stream id. By default, the id is derived from the message type.
+    /// Sets the stream id. By default, the id is derived from the message type, and the types of
+    /// both ends are compared. See [`ConsumerBuilder::with_stream_id`].
     pub fn with_stream_id(mut self, stream: impl Into<StreamId>) -> Self {
         self.consumer = self.consumer.with_stream_id(stream);
         self

@@ -200,6 +200,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails
         | Mutant::EarlierRunNotDrained
+        | Mutant::StreamTypeIgnored
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot

@@ -202,8 +202,12 @@ async fn exchange_heartbeats<V: AppVersion>(
     writer: u32,
     harness: &Arc<dyn Harness>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let producer = network.streams().produce::<V::Tick>();
-    let mut consumer = network.streams().consume::<V::Tick>();
+    // Each version defines its own `Tick`. The id is the one that earlier releases use by default.
+    let stream = V::Tick::stream_id();
+    let producer = network.streams().producer::<V::Tick>();
+    let producer = producer.with_stream_id(stream).build()?;
+    let consumer = network.streams().consumer::<V::Tick>();
+    let mut consumer = consumer.with_stream_id(stream).build()?;
     let sending = async {
         loop {
             producer.send(V::tick(writer)).await?;

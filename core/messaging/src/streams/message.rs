@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, StreamId, UniqueId};
+use smalti_base::text::DisplayText;
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, CloseCode, bounded_list};
+use smalti_base::wire::{Alpn, CloseCode, WireVersion, bounded_list};
 use smalti_discovery::EntryVersion;
 
 use super::Criteria;
@@ -162,6 +163,34 @@ pub enum SubscriptionRefusal {
     /// The producer does not fold its messages into the state type that the view requested.
     #[error("the producer has no folded state of this type")]
     NoState,
+    /// Both ends use the [default id](crate::datum::Datum::stream_id) of their message type, and
+    /// the full names of the types differ.
+    ///
+    /// A name includes the crate, so two programs that each compile the same definition have
+    /// different types. A name of more than 256 bytes is abbreviated.
+    #[error(
+        "the producer sends `{produced}`, but the consumer expects `{consumed}`; if both are the \
+         same message `T`, define it once in a library crate, or import `smalti::Datum` and call \
+         `with_stream_id(T::stream_id())` on the builder of either end; if they are unrelated, \
+         give each stream its own name with `with_stream_id`"
+    )]
+    TypeDiffers {
+        /// The name of the producer's message type.
+        produced: DisplayText,
+        /// The name of the consumer's message type.
+        consumed: DisplayText,
+    },
+}
+
+/// Returns the closest equivalent of `refusal` that a peer of wire version `version` can decode.
+#[must_use]
+pub fn refusal_for(refusal: SubscriptionRefusal, version: WireVersion) -> SubscriptionRefusal {
+    match refusal {
+        SubscriptionRefusal::TypeDiffers { .. } if version < WireVersion::V18 => {
+            SubscriptionRefusal::Rejected
+        }
+        refusal => refusal,
+    }
 }
 
 /// Returns whether `refusal` only means that the producer is closing or has closed, which is normal
@@ -207,9 +236,10 @@ impl UnsubscribeReason {
 
 #[cfg(test)]
 mod tests {
-    use smalti_base::wire;
+    use smalti_base::{text, wire};
 
     use super::*;
+    use crate::streams::MessageType;
     use crate::streams::criteria::CRITERIA_LEN_MAX;
     use crate::streams::sharing::Request;
 
@@ -234,7 +264,8 @@ mod tests {
                 sequence: u64::MAX,
             }),
         };
-        let open = Request::Open(ChannelId(u64::MAX), Box::new(from));
+        let name = MessageType::new(&"a".repeat(text::LEN_MAX));
+        let open = Request::OpenTyped(ChannelId(u64::MAX), Box::new(from), name);
         assert!(wire::encoded_len(&open).unwrap() + CRITERIA_LEN_MAX <= HANDSHAKE_LEN_MAX);
     }
 }

@@ -18,6 +18,7 @@
 //! - These rules also apply when a producer replays its history to a late or slow consumer.
 //! - A producer never exceeds its consumer limit, and has at most one subscription per consumer.
 //! - A consumer has at most one subscription per producer.
+//! - If both ends have a [`MessageType`], a producer accepts only a consumer that has the same one.
 
 pub mod consumer;
 pub mod criteria;
@@ -26,6 +27,7 @@ pub mod history;
 pub mod interest;
 pub mod losses;
 mod message;
+mod message_type;
 pub mod producer;
 pub mod segment;
 pub mod sharing;
@@ -35,6 +37,7 @@ pub use criteria::Criteria;
 pub use message::{
     ConsumerNumber, HANDSHAKE_LEN_MAX, Marker, ProducerInstance, ProducerPosition, Reply,
     STREAMS_ALPN, StartAt, Subscribe, SubscribeFrom, SubscriptionRefusal, UnsubscribeReason,
-    is_closing,
+    is_closing, refusal_for,
 };
+pub use message_type::MessageType;
 pub use smalti_base::backoff::Backoff;

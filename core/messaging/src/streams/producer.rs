@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use smalti_base::id::PeerId;
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::CloseCode;
 
@@ -34,7 +35,7 @@ use super::criteria::{CRITERIA_MAX, CriteriaIndex};
 use super::losses::{ConsumerKey, Loss, LossCause, Losses, SubscriptionStart};
 use super::message::UnsubscribeReason;
 use super::slow_consumers::ReadState;
-use super::{Criteria, ProducerInstance, Subscribe, SubscriptionRefusal};
+use super::{Criteria, MessageType, ProducerInstance, Subscribe, SubscriptionRefusal};
 
 /// The upper bound of [`Config::max_consumers`].
 pub const CONSUMERS_MAX: usize = 131_072;
@@ -54,6 +55,9 @@ pub struct Config {
     /// The time that consumers have to receive the queued messages once the application no longer
     /// waits for that. Defaults to 5 s. Consumers that take longer are disconnected as too slow.
     pub drain_timeout: Duration,
+    /// The message type, if the producer uses its default stream id. Defaults to `None`, which
+    /// accepts consumers of any type.
+    pub message_type: Option<MessageType>,
 }
 
 impl Default for Config {
@@ -63,6 +67,7 @@ impl Default for Config {
             max_waiting: WAITING_MAX,
             disconnect_lagging: true,
             drain_timeout: Duration::from_secs(5),
+            message_type: None,
         }
     }
 }
@@ -82,6 +87,8 @@ pub enum Input {
         peer: PeerId,
         /// The request.
         request: Subscribe,
+        /// The consumer's message type, if the consumer uses its default stream id.
+        message_type: Option<MessageType>,
         /// Whether the application's predicates accept the peer.
         accepted: bool,
     },
@@ -272,11 +279,8 @@ impl ProducerMachine {
         self.subscriptions.len() - self.best_effort.len()
     }
 
-    fn subscribe(&mut self, id: SubscriptionId, peer: PeerId, request: &Subscribe, accepted: bool) {
-        if let Err(refusal) = self.admit(request, accepted) {
-            self.refuse(id, peer, refusal);
-            return;
-        }
+    /// Assigns a slot or a position in the waiting list to an admitted consumer.
+    fn subscribe(&mut self, id: SubscriptionId, peer: PeerId, request: &Subscribe) {
         let number = request.consumer;
         let consumer_key = ConsumerKey { peer, number };
         let replaced = self.by_consumer.get(&consumer_key).copied();
@@ -321,12 +325,25 @@ impl ProducerMachine {
         }
     }
 
-    fn admit(&self, request: &Subscribe, accepted: bool) -> Result<(), SubscriptionRefusal> {
+    fn admit(
+        &self,
+        request: &Subscribe,
+        message_type: Option<&MessageType>,
+        accepted: bool,
+    ) -> Result<(), SubscriptionRefusal> {
         if self.phase != Phase::Serving {
             return Err(SubscriptionRefusal::ShuttingDown);
         }
         if !accepted {
             return Err(SubscriptionRefusal::Rejected);
+        }
+        // Safety: unrelated types can have the same default id, and a consumer ignores unknown
+        // fields, so it could decode the messages of another type without an error. The refusal
+        // reveals the producer's type, so this check follows the authorization.
+        if let (Some(produced), Some(consumed)) = (&self.config.message_type, message_type)
+            && !mutant!(StreamTypeIgnored)
+        {
+            produced.admit(consumed)?;
         }
         self.admit_criteria(request.criteria.as_ref())
     }
@@ -495,10 +512,12 @@ impl smalti_base::Machine for ProducerMachine {
                 id,
                 peer,
                 request,
+                message_type,
                 accepted,
-            } => {
-                self.subscribe(id, peer, &request, accepted);
-            }
+            } => match self.admit(&request, message_type.as_ref(), accepted) {
+                Ok(()) => self.subscribe(id, peer, &request),
+                Err(refusal) => self.refuse(id, peer, refusal),
+            },
             Input::PredicateResults(results) => {
                 let rejected: Vec<SubscriptionId> = self
                     .subscriptions

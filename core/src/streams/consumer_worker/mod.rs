@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_messaging::streams::consumer::{AttemptId, ConsumerMachine, Input, Output};
-use smalti_messaging::streams::{StartAt, Subscribe, consumer as machine, is_closing};
+use smalti_messaging::streams::{MessageType, StartAt, Subscribe, consumer as machine, is_closing};
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -40,6 +40,8 @@ const EVENTS_MAX: usize = 256;
 /// The parameters of a consumer's worker.
 pub(super) struct ConsumerWorkerParams {
     pub(super) subscribe: Subscribe,
+    /// The message type, if the consumer uses its default stream id.
+    pub(super) message_type: Option<MessageType>,
     pub(super) machine: ConsumerMachine,
     pub(super) criteria: ProducerCriteria,
     pub(super) has_producer_limit: bool,
@@ -118,6 +120,7 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         ),
         status: StatusPublisher::new(start.table, start.online_when, start.meter),
         subscribe: start.subscribe,
+        message_type: start.message_type,
         inbox: start.inbox,
         app_events: start.app_events,
         events,
@@ -156,6 +159,7 @@ struct ConsumerWorker {
     candidates: ProducerCandidates,
     status: StatusPublisher,
     subscribe: Subscribe,
+    message_type: Option<MessageType>,
     inbox: Arc<ConsumerInbox>,
     app_events: broadcast::Sender<machine::Event>,
     events: mpsc::Sender<Event>,
@@ -346,6 +350,7 @@ impl ConsumerWorker {
             tasks: self.streams.tasks().clone(),
             receivers: self.streams.0.receivers.clone(),
             subscribe: self.subscribe.clone(),
+            message_type: self.message_type.clone(),
             start_at,
             tickets: self.streams.0.discovery.ticket_version(),
             state: BytesMut::new(),

@@ -15,6 +15,7 @@ mod scripted_peer;
 mod slow_peers;
 mod stream_history;
 mod stream_losses;
+mod stream_namesakes;
 mod stream_sinks;
 mod stream_start;
 mod stream_topics;

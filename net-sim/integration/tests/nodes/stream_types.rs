@@ -75,13 +75,15 @@ async fn undecodable(events: &mut Events<ConsumerEvent>) -> (u64, String) {
 fn a_stream_is_served_across_versions_of_its_type() {
     Simulation::new(1)
         .service("new", |network| async move {
-            let producer = network.streams().produce::<new::Order>();
+            let producer = network.streams().producer::<new::Order>();
+            let producer = producer.with_stream_id("orders").build()?;
             for order in orders() {
                 producer.send(order).await?;
             }
             let mut consumer = network
                 .streams()
                 .consumer::<new::Order>()
+                .with_stream_id("orders")
                 .exclude_local()
                 .build()?;
             let order = consumer.recv().await.ok_or("the stream has ended")?;
@@ -95,7 +97,8 @@ fn a_stream_is_served_across_versions_of_its_type() {
             std::future::pending().await
         })
         .host("old", |network| async move {
-            let mut consumer = network.streams().consume::<old::Order>();
+            let consumer = network.streams().consumer::<old::Order>();
+            let mut consumer = consumer.with_stream_id("orders").build()?;
             let mut events = consumer.events();
             for side in [old::Side::Buy, old::Side::Sell] {
                 let order = consumer.recv().await.ok_or("the stream has ended")?;
@@ -110,7 +113,8 @@ fn a_stream_is_served_across_versions_of_its_type() {
             let stats = consumer.stats();
             assert_eq!((stats[0].lagged, stats[0].undecodable), (1, 1));
             drop(consumer);
-            let producer = network.streams().produce::<old::Order>();
+            let producer = network.streams().producer::<old::Order>();
+            let producer = producer.with_stream_id("orders").build()?;
             let side = old::Side::Sell;
             producer.send(old::Order { id: 9, side }).await?;
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -141,9 +145,10 @@ fn a_view_requests_a_snapshot_instead_of_skipping_a_message() {
     Simulation::new(1)
         .host("node", |network| async move {
             let streams = network.streams();
-            let producer = streams.producer::<new::Order>();
+            let producer = streams.producer::<new::Order>().with_stream_id("orders");
             let producer = producer.with_fold::<Total>().build()?;
-            let mut view = streams.view::<old::Order, Total>().build()?;
+            let view = streams.view::<old::Order, Total>();
+            let mut view = view.with_stream_id("orders").build()?;
             let mut events = view.events();
             view.changed().await?;
             producer.send_many(orders()).await?;

@@ -775,8 +775,10 @@ impl ConsumerMachine {
             return;
         }
         producer.failures = match refusal {
-            // A schema mismatch is not transient, so use the maximum delay.
-            Some(SubscriptionRefusal::IncompatibleSchema) => u32::MAX,
+            // A mismatch of the schemas or types is not transient, so use the maximum delay.
+            Some(
+                SubscriptionRefusal::IncompatibleSchema | SubscriptionRefusal::TypeDiffers { .. },
+            ) => u32::MAX,
             _ => producer.failures.saturating_add(1),
         };
         let until = now + self.config.backoff.delay(producer.failures, &mut self.rng);

@@ -30,6 +30,7 @@ pub(super) fn subscribe_input(id: u64, peer_number: u8, consumer: u64) -> Input 
             criteria: None,
             is_best_effort: false,
         },
+        message_type: None,
         accepted: true,
     }
 }

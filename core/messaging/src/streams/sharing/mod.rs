@@ -16,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
-use smalti_base::wire::{Chunks, CloseCode};
+use smalti_base::wire::{Chunks, CloseCode, WireVersion};
 
 use super::interest::Invitation;
 use super::segment::{SegmentError, has_messages, marker, parse_marker};
 use super::slow_consumers::ReadState;
-use super::{Marker, SubscribeFrom};
+use super::{Marker, MessageType, SubscribeFrom};
 
 /// The number of buffered bytes at which a channel has no room.
 const FULL_LEN: usize = 256 << 10;
@@ -58,6 +58,10 @@ pub enum Request {
     /// Invites the node's consumers. A new producer sends this as the only request of a stream that
     /// it has opened, and the node answers by finishing the stream.
     Invite(Box<Invitation>),
+    /// Adds a consumer that uses the default id of its message type. Only this request can be
+    /// refused with [`TypeDiffers`](super::SubscriptionRefusal::TypeDiffers), so a peer that knows
+    /// neither of them never receives that refusal.
+    OpenTyped(ChannelId, Box<SubscribeFrom>, MessageType),
 }
 
 /// The kind of a [`Request`]. Only the latest request of each kind is sent for a channel.
@@ -73,7 +77,7 @@ enum RequestKind {
 impl Request {
     const fn key(&self) -> Option<(ChannelId, RequestKind)> {
         Some(match *self {
-            Self::Open(id, _) => (id, RequestKind::Open),
+            Self::Open(id, _) | Self::OpenTyped(id, ..) => (id, RequestKind::Open),
             Self::Pause(id) | Self::Resume(id) => (id, RequestKind::Flow),
             Self::Report(id, _) => (id, RequestKind::Report),
             Self::Leave(id) => (id, RequestKind::Leave),
@@ -86,6 +90,15 @@ impl Request {
     #[must_use]
     pub fn channel(&self) -> Option<ChannelId> {
         self.key().map(|(id, _)| id)
+    }
+
+    /// Returns the wire version that has introduced the request.
+    #[must_use]
+    pub const fn since(&self) -> WireVersion {
+        match self {
+            Self::OpenTyped(..) => WireVersion::V18,
+            _ => WireVersion::V17,
+        }
     }
 }
 
@@ -123,12 +136,15 @@ pub struct Demultiplexer {
 }
 
 impl Demultiplexer {
-    /// Opens a channel for a consumer.
-    pub fn open(&mut self, request: SubscribeFrom) -> ChannelId {
+    /// Opens a channel for a consumer, which has a `message_type` if it uses a default stream id.
+    pub fn open(&mut self, request: SubscribeFrom, message_type: Option<MessageType>) -> ChannelId {
         let id = ChannelId(self.next_id);
         self.next_id += 1;
         self.channels.insert(id, IncomingChannel::default());
-        self.request(Request::Open(id, Box::new(request)));
+        self.request(match message_type {
+            Some(message_type) => Request::OpenTyped(id, Box::new(request), message_type),
+            None => Request::Open(id, Box::new(request)),
+        });
         id
     }
 
@@ -160,9 +176,15 @@ impl Demultiplexer {
             .extend(request.key().map(|key| (key, request)));
     }
 
-    /// Removes and returns the next request for the producer.
-    pub fn poll_request(&mut self) -> Option<Request> {
-        self.requests.pop_first().map(|(_, request)| request)
+    /// Removes and returns the next request for a producer of wire version `version`.
+    pub fn poll_request(&mut self, version: WireVersion) -> Option<Request> {
+        let (_, request) = self.requests.pop_first()?;
+        let is_known = request.since() <= version;
+        Some(match request {
+            // An older producer cannot compare types, and would close the connection.
+            Request::OpenTyped(id, from, _) if !is_known => Request::Open(id, from),
+            request => request,
+        })
     }
 
     /// Returns whether there are requests for the producer.
@@ -329,8 +351,10 @@ impl Multiplexer {
             return Ok(());
         };
         match (request, self.channels.get_mut(&id)) {
-            (Request::Open(..), _) if Some(id) <= self.last_id => return Err(ChannelReused),
-            (Request::Open(..), _) => {
+            (Request::Open(..) | Request::OpenTyped(..), _) => {
+                if Some(id) <= self.last_id {
+                    return Err(ChannelReused);
+                }
                 self.last_id = Some(id);
                 self.channels.insert(id, ChannelState::default());
             }

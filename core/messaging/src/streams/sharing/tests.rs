@@ -46,7 +46,7 @@ fn segment(sequence: u64) -> Bytes {
 
 impl Ends {
     fn open<const N: usize>(&mut self) -> [ChannelId; N] {
-        let ids = [(); N].map(|()| self.consumers.open(request()));
+        let ids = [(); N].map(|()| self.consumers.open(request(), None));
         self.exchange();
         ids
     }
@@ -61,7 +61,7 @@ impl Ends {
         while let Some(frame) = frames.next_frame_in_chunks().unwrap() {
             self.consumers.receive(frame, drop).unwrap();
         }
-        while let Some(request) = self.consumers.poll_request() {
+        while let Some(request) = self.consumers.poll_request(WireVersion::LATEST) {
             self.producer.handle(&request).unwrap();
         }
     }
@@ -202,7 +202,7 @@ fn a_producer_that_ignores_a_pause_cannot_exceed_the_buffer_limit() {
 #[test]
 fn unsent_requests_and_unread_refusals_are_bounded() {
     let mut ends = Ends::default();
-    let cancelled = ends.consumers.open(request());
+    let cancelled = ends.consumers.open(request(), None);
     ends.consumers.close(cancelled);
     assert!(!ends.consumers.has_requests());
     let open = |id| Request::Open(ChannelId(id), Box::new(request()));
