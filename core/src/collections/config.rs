@@ -21,7 +21,8 @@ pub(crate) const LOG_KIND: &str = "log 1";
 ///
 /// - The secrets. Nodes with different secrets open different collections. A client may set the
 ///   write verifier instead of the write secret.
-/// - The storage. A node with a different storage setting is rejected, and reports the mismatch.
+/// - The storage. A node with a different storage is rejected, and reports the mismatch. The
+///   [default](Self::with_storage) depends on whether the node has a data directory.
 /// - Whether tickets are required. A node that disagrees is rejected too.
 ///
 /// # Examples
@@ -29,13 +30,14 @@ pub(crate) const LOG_KIND: &str = "log 1";
 /// use smalti::collections::CollectionConfig;
 /// use smalti::groups::Storage;
 ///
-/// let config = CollectionConfig::default().with_storage(Storage::Durable);
+/// // A cache that is not written to the node's data directory.
+/// let config = CollectionConfig::default().with_storage(Storage::InMemory);
 /// ```
 #[derive(Clone, Debug)]
 pub struct CollectionConfig {
     consensus: Option<Config>,
     min_voters: Option<u32>,
-    pub(super) storage: Storage,
+    storage: Option<Storage>,
     pub(super) command_timeout: Duration,
     votes: bool,
     pub(super) secret: Option<GroupKey>,
@@ -53,7 +55,7 @@ impl Default for CollectionConfig {
         Self {
             consensus: None,
             min_voters: None,
-            storage: Storage::InMemory,
+            storage: None,
             command_timeout: COMMAND_TIMEOUT,
             votes: true,
             secret: None,
@@ -162,16 +164,26 @@ impl CollectionConfig {
     /// Use this for short-lived workers, because any number of them can stop without affecting the
     /// quorum. At least one other node must vote. The setting applies only to this node. By
     /// default, a writer may vote, and older writers are preferred.
+    ///
+    /// Such a writer needs no data directory to join a durable collection, unless its
+    /// [storage](Self::with_storage) is set.
     #[must_use]
     pub const fn without_vote(mut self) -> Self {
         self.votes = false;
         self
     }
 
-    /// Sets whether the collection is stored in memory or on disk. The default is in memory.
+    /// Sets whether the collection is stored in memory or on disk.
+    ///
+    /// The default is [`Storage::Durable`] on a node with a data directory. It is
+    /// [`Storage::InMemory`] on other nodes, with [`recover_after`](Config::recover_after), and for
+    /// [`Network::for_test`](crate::Network::for_test).
+    ///
+    /// A reader, or a writer [without a vote](Self::without_vote), needs no data directory. Without
+    /// this setting, it can also join a durable collection, and holds its replica in memory.
     #[must_use]
     pub fn with_storage(mut self, storage: Storage) -> Self {
-        self.storage = storage;
+        self.storage = Some(storage);
         self
     }
 
@@ -397,13 +409,15 @@ impl CollectionConfig {
         if self.join_only {
             group = group.join_only();
         }
+        if let Some(storage) = self.storage {
+            group = group.with_storage(storage);
+        }
         // The clock of a map's group measures nothing except TTLs.
         let is_map = kind == <Map<(), ()> as Collection>::KIND;
         Ok(group
             .counting_downtime(self.counts_downtime && is_map)
             .with_validators(self.validators.clone())
             .with_consensus_config(self.consensus(groups.default_config()))
-            .with_storage(self.storage)
             .with_command_timeout(self.command_timeout))
     }
 }
@@ -487,7 +501,8 @@ mod tests {
         };
         let recovering = Config::default().with_recover_after(COMMAND_TIMEOUT);
         assert_rejected(durable.with_consensus_config(recovering), "recover_after");
-        assert_rejected(CollectionConfig::default().with_min_voters(3), "min_voters");
+        let in_memory = CollectionConfig::default().with_storage(Storage::InMemory);
+        assert_rejected(in_memory.with_min_voters(3), "min_voters");
     }
 
     #[test]

@@ -177,7 +177,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 ///
 /// | Option | Method |
 /// | --- | --- |
-/// | `durable` | [`with_storage`](CollectionConfig::with_storage) |
+/// | `durable`, `in_memory` | [`with_storage`](CollectionConfig::with_storage) |
 /// | `consensus: CONFIG` | [`with_consensus_config`](CollectionConfig::with_consensus_config) |
 /// | `without_vote` | [`without_vote`](CollectionConfig::without_vote) |
 /// | `join_only` | [`join_only`](CollectionConfig::join_only) |
@@ -260,6 +260,7 @@ macro_rules! collection {
     (@option $config:ident, retention: $value:expr) => { $config };
     (@option $config:ident, time_to_live: $value:expr) => { $config };
     (@option $config:ident, durable) => { $config.with_storage($crate::groups::Storage::Durable) };
+    (@option $config:ident, in_memory) => { $config.with_storage($crate::groups::Storage::InMemory) };
     (@option $config:ident, without_vote) => { $config.without_vote() };
     (@option $config:ident, join_only) => { $config.join_only() };
     (@option $config:ident, consensus: $value:expr) => { $config.with_consensus_config($value) };

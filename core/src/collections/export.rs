@@ -14,14 +14,13 @@ use smalti_collections::remote::{
 use smalti_collections::{Collection, Row, WatchId, WatchItem, WatcherId, WatcherKind};
 use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{FRAGMENT_LEN, MESSAGE_LEN_MAX};
-use smalti_consensus::config::Storage;
 use smalti_consensus::ids::Version;
 
 use super::member::MemberShared;
 use super::{Cell, Map, Once, PriorityQueue, Set};
 use crate::groups::{
-    ClientService, ClientWatches, CommandRefusal, Condition, Groups, ReadAnswer, ReadContext,
-    ServiceError, ServiceResult, WatchEvent,
+    ClientService, ClientWatches, CommandRefusal, Condition, GroupStorage, Groups, ReadAnswer,
+    ReadContext, ServiceError, ServiceResult, WatchEvent,
 };
 use crate::runtime::BoxFuture;
 
@@ -87,7 +86,7 @@ impl CollectionKind {
 /// The service of a collection's member. It does not keep the collection open.
 pub(super) struct CollectionService {
     types: Arc<ElementTypes>,
-    storage: Storage,
+    storage: GroupStorage,
     shared: Weak<MemberShared>,
 }
 
@@ -97,7 +96,7 @@ impl ClientService for CollectionService {
         self.types.check(command).map_err(CommandRefusal::Invalid)?;
         // Safety: an in-memory group can restart empty while a client is still running, and would
         // then grant that client's lease to a second holder.
-        if self.storage == Storage::InMemory
+        if !self.storage.is_durable()
             && self.types.may_hold_leases(command)
             && !mutant!(ClientAcquiresInMemory)
         {
@@ -139,7 +138,11 @@ impl ClientService for CollectionService {
 }
 
 impl CollectionService {
-    pub(super) fn new(types: ElementTypes, storage: Storage, shared: &Arc<MemberShared>) -> Self {
+    pub(super) fn new(
+        types: ElementTypes,
+        storage: GroupStorage,
+        shared: &Arc<MemberShared>,
+    ) -> Self {
         Self {
             types: Arc::new(types),
             storage,

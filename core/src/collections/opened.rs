@@ -176,7 +176,7 @@ impl CollectionType {
             lease_expiry::start(&group, id, &shared);
         }
         let types = ElementTypes::of((self.empty)());
-        let service = CollectionService::new(types, config.storage, &shared);
+        let service = CollectionService::new(types, group.storage(), &shared);
         let access = GroupAccess::member(&group, Arc::new(service));
         Ok((group, access, shared))
     }

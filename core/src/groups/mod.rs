@@ -118,6 +118,7 @@ pub(crate) use status::metrics;
 pub use status::{Bond, Bonds, GroupStatus, IndexRange};
 pub(crate) use supervisor::ContentType;
 pub use worker::query::{Consistency, Queried};
+pub(crate) use worker::storage::GroupStorage;
 #[cfg(feature = "testing")]
 pub(crate) use {
     admin::backup::BackupRecord, api::stored::GroupDescriptor, state::adapter::Versions,

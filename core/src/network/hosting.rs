@@ -76,10 +76,9 @@ impl Network {
     /// ```no_run
     /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
     /// use smalti::collections::{CollectionConfig, Map};
-    /// use smalti::groups::Storage;
     ///
     /// type Settings = Map<String, String>;
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// let config = CollectionConfig::default();
     /// network.host::<Settings>("tenant/", config.clone())?;
     ///
     /// // Later, when a request arrives:
@@ -112,9 +111,9 @@ impl Network {
     /// ```no_run
     /// # fn example(network: smalti::Network) -> Result<(), smalti::Error> {
     /// use smalti::collections::CollectionConfig;
-    /// use smalti::groups::{Retention, Storage};
+    /// use smalti::groups::Retention;
     ///
-    /// let config = CollectionConfig::default().with_storage(Storage::Durable);
+    /// let config = CollectionConfig::default();
     /// network.host_logs("audit/", config, Retention::default().max_messages(1_000_000))?;
     /// # Ok(()) }
     /// ```
@@ -198,7 +197,8 @@ impl Network {
         host.builder(&host.prefix)?
             .declare_host(&host.prefix, &replica)?;
         let startup = host.groups.delay_startup();
-        let verifier = MemberVerifier::new(&host.prefix, host.builder(&host.prefix)?);
+        let builder = host.builder(&host.prefix)?;
+        let verifier = MemberVerifier::new(&host.prefix, builder, replica.preference);
         let running = host.run(self.discovery().clone(), verifier, startup);
         self.groups().tasks().spawn("host groups", running);
         Ok(())

@@ -20,8 +20,14 @@ pub(crate) const FETCH_BATCH_MAX: u32 = 65_536;
 
 /// The storage for a group's log and snapshots.
 ///
+/// Groups are durable by default on a node with a data directory. They are in memory by default on
+/// other nodes, if [`recover_after`](Config::recover_after) is set, and on a node for tests.
+///
 /// All members must use the same storage, so that a quorum never mixes in-memory and durable
 /// members. A node with the other storage does not participate, and reports the mismatch.
+///
+/// A member that cannot vote needs no data directory. If neither its storage nor `recover_after` is
+/// set, it also joins a durable group, and holds its replica in memory.
 ///
 /// Custom storage backends are not supported, because the safety of consensus depends on the order
 /// in which writes become durable.
@@ -29,8 +35,8 @@ pub(crate) const FETCH_BATCH_MAX: u32 = 65_536;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub enum Storage {
-    /// In memory, which is the default. A restarted node joins as a new member, and the group is
-    /// lost if all of its nodes stop.
+    /// In memory. A restarted node joins as a new member, and the group is lost if all of its nodes
+    /// stop.
     #[default]
     InMemory,
     /// In the node's data directory. Acknowledged writes survive a restart of all nodes.
@@ -187,8 +193,8 @@ pub struct Config {
     #[serde(skip)]
     pub(crate) replication: ReplicationLimits,
     /// The time after which an in-memory group that has lost its quorum forces a recovery without
-    /// its unreachable voters. A durable group with this setting fails to open, because only an
-    /// operator may recover durable data.
+    /// its unreachable voters. Only an operator may recover durable data, so a group with this
+    /// setting is in memory by default, and fails to open with [`Storage::Durable`].
     ///
     /// A forced recovery loses the writes that only those voters have stored, and causes a split
     /// brain if they are still running. With `None`, the group waits for the voters or for an
@@ -426,8 +432,9 @@ impl Config {
         }
         if self.storage == Storage::InMemory && self.min_voters > 1 {
             return Err(invalid_input(
-                "min_voters above 1 requires a durable group; use Storage::Durable, or remove the \
-                 setting from this group and from the node's consensus settings",
+                "min_voters above 1 requires a durable group; give the node a data directory and \
+                 set neither Storage::InMemory nor recover_after, or remove min_voters from this \
+                 group and from the node's consensus settings",
             ));
         }
         Ok(())

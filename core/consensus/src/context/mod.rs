@@ -252,6 +252,11 @@ impl Context {
         self.flush();
     }
 
+    /// Returns whether this member holds its replica of a durable group in memory.
+    pub(crate) fn lacks_disk(&self) -> bool {
+        self.config.storage == Storage::Durable && !self.disk.is_persistent()
+    }
+
     /// Emits the pending write.
     pub(crate) fn flush(&mut self) {
         self.disk.flush(&mut self.outputs);
@@ -316,6 +321,10 @@ impl Context {
 
     /// Requests a backup of each durable state in `replaced`.
     pub(crate) fn write_backups(&mut self, replaced: Vec<Replaced>) {
+        // The members that have stored those states write the backups.
+        if self.lacks_disk() {
+            return;
+        }
         for state in replaced {
             self.start_job(JobPurpose::WriteBackup, Job::WriteBackup(Box::new(state)));
         }

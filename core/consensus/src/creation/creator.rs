@@ -160,6 +160,10 @@ impl Creator {
             }
             GroupInput::Admitted => self.settings.needs_ticket = false,
             GroupInput::JoinOnly(join_only) => self.settings.join_only = join_only,
+            GroupInput::Storage(storage) => {
+                self.settings.storage = storage;
+                self.restate(CreatorPhase::Idle(now));
+            }
             GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
                 let known = self.registered_epoch().unwrap_or(0);
                 let epoch = known.saturating_add(1).max(self.deleted.next_epoch());

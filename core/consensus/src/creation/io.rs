@@ -161,6 +161,8 @@ pub enum GroupInput {
     Admitted,
     /// Changes [`GroupSettings::join_only`].
     JoinOnly(bool),
+    /// Changes [`GroupSettings::storage`], because the node has adopted that of the members.
+    Storage(Storage),
     /// An operator creates the group without a quorum. Ignored unless the node is a candidate.
     Force {
         /// Whether the confirmation waits for [`Restored`](Self::Restored).

@@ -36,6 +36,9 @@ pub struct MemberOptions {
     /// Whether the application only reads. Such an observer is normally a
     /// [leaf](crate::group::GroupMachine::is_leaf).
     pub is_reader: bool,
+    /// Whether an in-memory observer may also join a durable group. It then reports the storage of
+    /// that group, still holds its replica in memory, and remains an observer.
+    pub adopts_storage: bool,
     /// Whether to compute [`MemberFlags::is_ready`], which costs one strong read for each new
     /// leader.
     pub checks_readiness: bool,
@@ -64,6 +67,7 @@ impl Default for MemberOptions {
             supported_release: crate::entries::RULES_RELEASE,
             application_version: None,
             is_reader: false,
+            adopts_storage: false,
             checks_readiness: false,
             holds_events: false,
             retention: crate::entries::Retention::default(),
@@ -191,7 +195,8 @@ pub struct MemberFlags {
 /// The copies of a group's log, as far as one member can tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Redundancy {
-    /// The number of reachable replicas in the member's generation, including the member.
+    /// The number of reachable replicas in the member's generation, including the member. In a
+    /// durable group, only the replicas on disks count.
     pub replicas: u32,
     /// Whether a voter is unreachable, or has failed and was removed without a replacement.
     pub has_lost_replica: bool,

@@ -166,17 +166,25 @@ impl SharedOptions {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let describe = |storage: &Storage| match storage {
-            Storage::InMemory => "in memory",
-            Storage::Durable => "on disk",
-        };
         match self {
-            Self::Storage { ours, theirs } => write!(
-                f,
-                "this node stores the group {}, but the other node stores it {}; use the same \
-                 storage on both",
-                describe(ours),
-                describe(theirs)
+            Self::Storage {
+                ours: Storage::Durable,
+                ..
+            } => f.write_str(
+                "this node stores the group on disk, but the other node stores it in memory; a \
+                 node with a data directory stores its groups by default, so either set \
+                 Storage::InMemory on this node (`in_memory` in `collection!`), or give the other \
+                 node a data directory, or open the group there with `without_vote` and no storage \
+                 setting; to upgrade from 0.1.0, whose default was memory, first set \
+                 Storage::InMemory on every node with a data directory, or the upgrade loses the \
+                 group's data",
+            ),
+            Self::Storage { .. } => f.write_str(
+                "this node stores the group in memory, but the other node stores it on disk; a \
+                 node with a data directory stores its groups by default, so either give this node \
+                 a data directory, or open the group here with `without_vote`, in both cases with \
+                 neither Storage::InMemory nor recover_after, or set Storage::InMemory on the \
+                 other node (`in_memory` in `collection!`), as an upgrade from 0.1.0 requires",
             ),
             Self::Machine { ours, theirs } => write!(
                 f,

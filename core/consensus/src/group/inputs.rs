@@ -9,7 +9,7 @@ use super::lifecycle::Lifecycle;
 use super::machine::GroupMachine;
 use super::stage::Stage;
 use super::transfer::TransferRequest;
-use crate::config::LeadershipPreference;
+use crate::config::{LeadershipPreference, Storage};
 use crate::context::{JobPurpose, Liveness, RaftPeer};
 use crate::driver::{
     CallId, Input, JobId, JobResult, Outcome, Output, ReadError, ReadId, Rejection, StopReason,
@@ -234,7 +234,8 @@ impl GroupMachine {
 
     fn set_preference(&mut self, now: Instant, preference: LeadershipPreference) {
         let before = self.node.ctx.profile;
-        if before.preference == preference {
+        // Safety: the acknowledgements of a member without a disk must not count as durable.
+        if before.preference == preference || self.node.ctx.lacks_disk() {
             return;
         }
         self.node.ctx.profile.preference = preference;
@@ -292,13 +293,14 @@ impl GroupMachine {
             return;
         }
         self.forget_peer(now, peer);
+        let hello_at = self.first_hello_at(now);
         let node = &mut self.node;
         let bonded = RaftPeer {
             wire_version,
             ..RaftPeer::default()
         };
         node.ctx.peers.insert(peer, bonded);
-        node.handshakes.connected(now, peer);
+        node.handshakes.connected(hello_at, peer);
         node.versions.connection_changed(peer);
         node.versions.announce(&mut node.ctx, peer);
         self.with_member(|member, node| member.on_bonded(now, node, peer));
@@ -393,9 +395,54 @@ impl GroupMachine {
         Ok(())
     }
 
+    /// Returns whether this node takes over the storage of the first member that it meets.
+    fn may_adopt_storage(&self) -> bool {
+        let ctx = &self.node.ctx;
+        // Safety: a node that may vote can also create the group. If it adopted a storage, the
+        // start order would decide whether the nodes with disks are rejected.
+        let cannot_vote = ctx.profile.is_observer() || mutant!(ctx.config, VoterAdoptsStorage);
+        self.node.options.adopts_storage
+            && cannot_vote
+            && matches!(self.stage, Stage::Forming { .. })
+    }
+
+    /// Returns when this node sends a hello to a peer whose own hello it has not accepted.
+    ///
+    /// A node that may adopt a storage lets the peer speak first. A durable peer would otherwise
+    /// report a mismatch each time such a node connects.
+    fn first_hello_at(&self, now: Instant) -> Instant {
+        if self.may_adopt_storage() {
+            now + self.node.ctx.config.election_timeout
+        } else {
+            now
+        }
+    }
+
+    fn adopt_storage(&mut self, now: Instant, storage: Storage) {
+        if let Stage::Forming { replica, .. } = &mut self.stage {
+            replica.set_storage(storage);
+        }
+        self.node.ctx.config.storage = storage;
+        // The peers that were compatible have the other storage.
+        for peer in self.node.ctx.bonded_peers() {
+            self.ignore_peer(now, peer);
+        }
+        self.node.handshakes.forget_differences();
+        self.node.handshakes.announce(now);
+    }
+
     fn on_hello(&mut self, now: Instant, from: Member, envelope: &Envelope, hello: &Hello) {
-        let node = &mut self.node;
         let id = from.peer;
+        if hello.options.storage != self.node.ctx.config.storage && self.may_adopt_storage() {
+            // A peer without a generation may itself have the wrong storage, as after an upgrade.
+            if envelope.generation.is_none() {
+                self.ignore_peer(now, id);
+                let hello_at = self.first_hello_at(now);
+                return self.node.handshakes.connected(hello_at, id);
+            }
+            self.adopt_storage(now, hello.options.storage);
+        }
+        let node = &mut self.node;
         let ours = node.shared_options(self.stage.member().and_then(|it| it.applied().rules));
         let is_compatible = node.handshakes.check_compatibility(
             &mut node.ctx,

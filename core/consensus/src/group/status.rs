@@ -13,7 +13,7 @@ use super::machine::GroupMachine;
 use super::stage::Ending;
 use crate::application::{EffectsState, ReplicatedState, VersionLimit};
 use crate::clients::{ClientId, ClientMessage, GatewayMessage};
-use crate::config::{Config, Storage};
+use crate::config::Config;
 use crate::driver::{Event, MemberFlags, Redundancy, Role, Status, WriteId};
 use crate::entries::{Difference, Entry};
 use crate::event_log::EventLineage;
@@ -105,7 +105,13 @@ impl GroupMachine {
     #[must_use]
     pub fn ends_permanently(&self) -> bool {
         matches!(self.stage.ending(), Some(Ending::Left | Ending::Deleted))
-            || self.config().storage == Storage::InMemory
+            || !self.node.ctx.disk.is_persistent()
+    }
+
+    /// Returns whether this member holds its replica of a durable group in memory.
+    #[must_use]
+    pub fn lacks_disk(&self) -> bool {
+        self.node.ctx.lacks_disk()
     }
 
     /// Returns whether the member has ended, and its stored state must be deleted.

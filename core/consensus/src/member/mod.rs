@@ -234,7 +234,11 @@ impl GroupMember {
 
     /// Returns whether this member leads and accepts commands.
     fn accepts_commands(&self, node: &LocalNode) -> bool {
-        if !self.raft.accepts_commands() {
+        // Safety: a recovery can make a member without a disk the only voter of a durable group. It
+        // would acknowledge commands that no disk stores.
+        let lacks_disk =
+            node.ctx.lacks_disk() && !smalti_base::mutant!(node.ctx.config, DisklessLeaderAccepts);
+        if !self.raft.accepts_commands() || lacks_disk {
             return false;
         }
         let log = self.raft.log();

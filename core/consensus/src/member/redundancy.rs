@@ -1,8 +1,9 @@
 //! Counts the copies of the log, so that a node can report the loss of one.
 
+use crate::config::Storage;
 use crate::context::{Context, Liveness};
 use crate::driver::Redundancy;
-use crate::ids::{Index, Member};
+use crate::ids::{Index, Member, Run};
 use crate::raft::Raft;
 
 /// Remembers the number of voters while failed ones are being removed. Afterwards, the
@@ -14,10 +15,13 @@ pub(super) struct FailedVoters {
 }
 
 /// Returns the number of reachable members, including this one if it has a log.
+///
+/// A replica in memory does not count in a durable group, because it would hide the loss of a disk.
 fn replicas(ctx: &Context, raft: &Raft) -> usize {
-    let members = ctx.members();
+    let counts = |run: Run| ctx.config.storage == Storage::InMemory || run.boot > 0;
+    let members = ctx.members().filter(|(_, peer)| counts(peer.run));
     let reachable = members.filter(|(_, peer)| peer.liveness != Liveness::Unreachable);
-    usize::from(raft.last().index > Index::ZERO) + reachable.count()
+    usize::from(raft.last().index > Index::ZERO && counts(ctx.run())) + reachable.count()
 }
 
 fn is_missing(ctx: &Context, member: &Member) -> bool {

@@ -118,9 +118,10 @@ impl Handshakes {
 
     // ---- Connections ----
 
-    pub(crate) fn connected(&mut self, now: Instant, peer: PeerId) {
+    /// Starts a handshake with `peer`. The first hello is sent at `hello_at`, or as a reply.
+    pub(crate) fn connected(&mut self, hello_at: Instant, peer: PeerId) {
         let handshake = Handshake {
-            hello_at: now,
+            hello_at,
             ..Handshake::default()
         };
         self.peers.insert(peer, handshake);
@@ -230,6 +231,13 @@ impl Handshakes {
         // Safety: in-memory acknowledgements would otherwise count as durable, one log would
         // produce two states, or a member would pass entries to nodes without a ticket.
         difference.is_none() || mutant!(ctx.config, DifferencesIgnored)
+    }
+
+    /// Forgets the incompatibilities of all peers, because the options of this node have changed.
+    pub(crate) fn forget_differences(&mut self) {
+        for handshake in self.peers.values_mut() {
+            handshake.difference = None;
+        }
     }
 
     /// Restarts the handshake with a peer that has become incompatible.

@@ -218,6 +218,8 @@ impl LocalNode {
         let ctx = &self.ctx;
         let theirs = ctx.peers.get(&id)?.generation;
         let (ping, pong, awaits_ack) = self.handshakes.numbers_for(&id)?;
+        // The members of a durable group do not use names.
+        let name = ctx.name.filter(|_| !ctx.lacks_disk());
         Some(Hello {
             options: self.shared_options(None),
             leader_timeout: ctx.config.min_leader_timeout(),
@@ -234,7 +236,7 @@ impl LocalNode {
             sealed: theirs.and_then(|of| ctx.hard_state().seal_of(&of)),
             succeeds: None,
             winner: None,
-            name: ctx.name.map(|it| (it.name, now.since(it.since))),
+            name: name.map(|it| (it.name, now.since(it.since))),
             voters: Vec::new(),
             clock: None,
             zone: ctx.profile.zone,

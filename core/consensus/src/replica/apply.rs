@@ -194,6 +194,12 @@ impl Replica {
         .with_supported_release(self.supported_release)
     }
 
+    /// Sets the group's storage, which decides how conflicts are applied. The replica must be
+    /// empty.
+    pub(crate) const fn set_storage(&mut self, storage: Storage) {
+        self.config.storage = storage;
+    }
+
     /// Moves the application's state, which must not include any command, into an empty replica.
     pub(crate) fn take_initial(&mut self) -> Self {
         let state = self.state.take().expect(LENT);

@@ -86,7 +86,7 @@ impl Groups {
                 persists_write_key: false,
                 joiner: Joiner::Application,
                 config: self.default_config().clone(),
-                storage: Storage::InMemory,
+                requested_storage: None,
                 retention: Retention::default(),
                 counts_downtime: false,
                 join_only: false,
@@ -291,9 +291,16 @@ impl<M: StateMachine> GroupBuilder<M> {
         self
     }
 
-    /// Sets the storage for the group's log and snapshots. The default is [`Storage::InMemory`].
+    /// Sets the storage for the group's log and snapshots.
+    ///
+    /// The default is [`Storage::Durable`] on a node with a data directory. It is
+    /// [`Storage::InMemory`] on other nodes, with [`recover_after`](Config::recover_after), and for
+    /// [`Network::for_test`](crate::Network::for_test).
+    ///
+    /// An [observer](crate::groups::LeadershipPreference::Observer) without a data directory and
+    /// without this setting can also join a durable group, and holds its replica in memory.
     pub fn with_storage(mut self, storage: Storage) -> Self {
-        self.options.storage = storage;
+        self.options.requested_storage = Some(storage);
         self
     }
 
@@ -447,16 +454,16 @@ impl GroupBuilder<NoOp> {
         prefix: &str,
         replica: &LocalReplica,
     ) -> Result<(), Error> {
-        let access = self.options.validate()?;
+        let access = self.options.validate(replica.preference)?;
         let settings = Arc::new(self.options.settings(prefix.into(), &access, replica));
         let groups = &self.options.groups;
         let declared = groups.with_supervisor(|it| it.host(prefix.to_owned(), settings.clone()));
         declared.map_err(|it| it.into_error(format_args!("failed to host '{prefix}'")))
     }
 
-    /// Validates the options as a join would, and returns the id of the group.
+    /// Validates the options as the join of a reader would, and returns the id of the group.
     pub(crate) fn group_id(mut self) -> Result<GroupId, Error> {
-        let access = self.options.validate()?;
+        let access = self.options.validate(None)?;
         Ok(self.options.key.group_id(access.verifier().as_ref()))
     }
 }

@@ -84,6 +84,11 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
+    /// Returns the storage of the group.
+    pub(crate) fn storage(&self) -> crate::groups::GroupStorage {
+        self.membership.storage.clone()
+    }
+
     /// Returns the groups of this node.
     pub(crate) fn groups(&self) -> &crate::groups::Groups {
         &self.membership.groups

@@ -35,6 +35,7 @@ use crate::groups::supervisor::{
 };
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
+use crate::groups::worker::storage::GroupStorage;
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, StoreCleanup, WorkerExit};
 use crate::meters::GroupMeter;
 use crate::runtime::{BoxFuture, run_blocking};
@@ -57,7 +58,8 @@ pub(in crate::groups) struct JoinOptions {
     pub(super) persists_write_key: bool,
     pub(super) joiner: Joiner,
     pub(in crate::groups) config: Config,
-    pub(in crate::groups) storage: Storage,
+    /// `None` selects the [default](Self::storage).
+    pub(super) requested_storage: Option<Storage>,
     pub(in crate::groups) retention: Retention,
     pub(super) counts_downtime: bool,
     pub(super) join_only: bool,
@@ -96,8 +98,9 @@ impl JoinOptions {
     }
 
     async fn run(mut self, mut replica: LocalReplica) -> Result<Arc<Membership>, Error> {
-        let access = self.validate()?;
+        let access = self.validate(replica.preference)?;
         let group = self.key.group_id(access.verifier().as_ref());
+        self.check_adopted_storage(group, replica.preference)?;
         let name = self.name_of(group);
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
         let mut claim = Claim::new(&self.groups, group);
@@ -214,7 +217,9 @@ impl JoinOptions {
             .as_ref()
             .filter(|_| self.joiner != Joiner::Store)
             .and_then(|store| self.groups.remember(store, group, &descriptor));
-        let event_disk = disk.clone().filter(|_| self.storage == Storage::Durable);
+        let event_disk = disk
+            .clone()
+            .filter(|_| self.config.storage == Storage::Durable);
         let name = registration.name.clone();
         let worker = registration.events.downgrade();
         let report_damage = Box::new(move |range| {
@@ -241,6 +246,7 @@ impl JoinOptions {
             name: registration.name.clone(),
             resources: node.resources.clone(),
             store,
+            storage: registration.storage.clone(),
             data_dir: disk,
             status: registration.status.clone(),
             meter: registration.meter.clone(),
@@ -278,15 +284,19 @@ impl JoinOptions {
         }
     }
 
-    /// Completes and validates the options of a member, and returns the group's write policy.
-    pub(super) fn validate(&mut self) -> Result<WriteAccess, Error> {
+    /// Completes and validates the options of a member with this `preference`, and returns the
+    /// group's write policy.
+    pub(super) fn validate(
+        &mut self,
+        preference: Option<LeadershipPreference>,
+    ) -> Result<WriteAccess, Error> {
         let variation = self.groups.0.tasks.runtime().variation();
         variation.apply_to(&mut self.config);
-        self.config.storage = self.storage;
+        self.config.storage = self.storage();
         self.config
             .validate()
-            .and_then(|()| self.config.validate_storage())
             .map_err(|error| context("invalid consensus configuration", error))?;
+        self.validate_storage(preference)?;
         let access = match (self.verifier()?, self.write_key.take()) {
             (_, Some(key)) => WriteAccess::Writer(key),
             (None, None) => WriteAccess::Open,
@@ -298,13 +308,7 @@ impl JoinOptions {
                 ));
             }
         };
-        if self.storage == Storage::Durable && self.groups.0.resources.store.is_none() {
-            let name = self.name_of(self.key.group_id(access.verifier().as_ref()));
-            return Err(invalid_input(format!(
-                "group '{name}' is durable, which requires a data directory; set one with \
-                 NetworkBuilder::with_data_dir, or use Storage::InMemory"
-            )));
-        }
+        self.require_data_dir(self.key.group_id(access.verifier().as_ref()))?;
         Ok(access)
     }
 
@@ -325,6 +329,7 @@ impl JoinOptions {
             .gates
             .open(name.clone(), self.validators.clone());
         let runtime = self.groups.0.tasks.runtime();
+        let storage = GroupStorage::new(self.config.storage);
         let joined = JoinedGroup {
             name: name.clone(),
             keyring: Keyring {
@@ -340,7 +345,8 @@ impl JoinOptions {
             _settings: settings,
             joined_at: runtime.now(),
             counts_downtime: self.counts_downtime,
-            is_durable: self.storage == Storage::Durable,
+            is_durable: self.config.storage == Storage::Durable,
+            storage: storage.clone(),
             outputs: None,
             attachment: None,
             service: None,
@@ -359,6 +365,7 @@ impl JoinOptions {
             events,
             status,
             meter,
+            storage,
             guard,
         }
     }
@@ -412,6 +419,7 @@ impl JoinOptions {
         let options = MemberOptions {
             application_version: Some(replica.version),
             is_reader: replica.preference.is_none(),
+            adopts_storage: self.leaves_storage_open(),
             requires_tickets: !self.validators.is_empty(),
             checks_readiness: true,
             holds_events: true,
@@ -472,6 +480,7 @@ impl JoinOptions {
             group: registration.group,
             queue: Arc::new(queue),
             config: self.config.clone(),
+            storage: registration.storage.clone(),
             notices: parts.notices.downgrade(),
             generation_changes: parts.generation_changes.clone(),
             multiplexer: parts.multiplexer.clone(),
@@ -545,7 +554,7 @@ impl JoinOptions {
         });
     }
 
-    fn name_of(&self, group: GroupId) -> Name {
+    pub(super) fn name_of(&self, group: GroupId) -> Name {
         self.name.clone().unwrap_or_else(|| group.short().into())
     }
 
@@ -562,7 +571,7 @@ impl JoinOptions {
         group: GroupId,
         mailbox: Arc<Mailbox>,
     ) -> Result<(Option<GroupStore>, Option<Recovered>), Error> {
-        let is_durable = self.storage == Storage::Durable;
+        let is_durable = self.config.storage == Storage::Durable;
         let Some(store) = &self.groups.0.resources.store else {
             return Ok((None, None));
         };
@@ -590,7 +599,7 @@ impl JoinOptions {
     /// Returns why these options do not fit a group whose data is in the store.
     fn conflict_with_store(&self, group: GroupId) -> Option<Refusal> {
         // In memory, the node would forget its votes and the entries that it has acknowledged.
-        if self.storage == Storage::InMemory {
+        if self.config.storage == Storage::InMemory {
             return Some(Refusal::Stored);
         }
         // Safety: the log also records the requirement, but a suspended member may have lost it.
@@ -609,6 +618,7 @@ struct Registration {
     events: mpsc::UnboundedSender<Event>,
     status: watch::Sender<GroupStatus>,
     meter: Arc<GroupMeter>,
+    storage: GroupStorage,
     guard: RegistryGuard,
 }
 

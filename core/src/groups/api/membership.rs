@@ -19,6 +19,7 @@ use crate::groups::error::Stopped;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::status::generation_changes::GenerationChanges;
 use crate::groups::worker::inbox::{Event, LeaveRequest};
+use crate::groups::worker::storage::GroupStorage;
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
 use crate::task::HandleGuard;
@@ -62,6 +63,7 @@ pub(in crate::groups) struct LocalMember {
     pub(in crate::groups) group: GroupId,
     pub(in crate::groups) queue: Arc<CommandQueue>,
     pub(in crate::groups) config: Config,
+    pub(super) storage: GroupStorage,
     pub(in crate::groups) groups: Groups,
     pub(in crate::groups) outputs: Arc<EventStore>,
     pub(in crate::groups) notices: broadcast::WeakSender<GroupEvent>,

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `registry` | The node's groups, their catalog state and their shutdown |
 //! | `builder`, `join` | The options of a group, and the steps of joining it |
+//! | `storage` | The default storage, and the checks of the selected one |
 //! | `supervision` | The driver of the supervisor, which decides who starts and stops a member |
 //! | `departure` | Leaving a group without a handle, and erasing the node's copy |
 //! | `stored` | Running the stored groups that the application has not opened |
@@ -34,5 +35,6 @@ pub(super) mod pending;
 mod readiness;
 pub(super) mod registry;
 pub(super) mod service;
+mod storage;
 pub(super) mod stored;
 mod supervision;

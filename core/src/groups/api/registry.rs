@@ -13,6 +13,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::bonds;
+use smalti_consensus::config::Storage;
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::driver::Input;
 use smalti_consensus::ids::{Generation, Position, Zone};
@@ -42,6 +43,7 @@ use crate::groups::status::GroupStatus;
 use crate::groups::supervisor::{self, Ending, MemberSettings, MemberSupervisor};
 use crate::groups::worker::inbox::Event;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
+use crate::groups::worker::storage::GroupStorage;
 use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
@@ -94,6 +96,8 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) skipped: SkippedEntries,
     pub(in crate::groups) departure_window: Duration,
     pub(in crate::groups) default_config: smalti_consensus::config::Config,
+    /// The storage of the groups that set none.
+    pub(super) default_storage: Storage,
     pub(super) zone: Option<Zone>,
     pub(super) started_at: Instant,
     pub(super) startup: Startup,
@@ -128,6 +132,7 @@ pub(in crate::groups) struct JoinedGroup {
     pub(super) joined_at: Instant,
     /// Whether the node stores the group on disk.
     pub(in crate::groups) is_durable: bool,
+    pub(super) storage: GroupStorage,
     /// Whether a restore counts the age of its backup.
     pub(super) counts_downtime: bool,
     /// The retained events, once the worker has started.
@@ -151,6 +156,8 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) creation: creation::Setup,
     pub(crate) zone: Option<Zone>,
     pub(crate) store: Option<Store>,
+    /// Whether `store` is in a data directory, instead of in memory.
+    pub(crate) has_data_dir: bool,
     /// The descriptors of the groups in the store.
     pub(crate) descriptors: Vec<(GroupId, Bytes)>,
     pub(crate) cache_bytes: Option<u64>,
@@ -202,6 +209,11 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         resources: Arc::new(NodeResources::new(setup.store, cache_bytes)),
         skipped: setup.skipped,
         default_config: setup.consensus,
+        default_storage: if setup.has_data_dir {
+            Storage::Durable
+        } else {
+            Storage::InMemory
+        },
         departure_window: setup.departure_window,
         zone: setup.zone,
         started_at: tasks.runtime().now(),
@@ -311,8 +323,12 @@ impl Groups {
         self.supervision().supervisor.is_passive(&group)
     }
 
+    /// Returns whether the group is durable, even if this node holds its replica in memory.
     pub(in crate::groups) fn is_durable(&self, group: GroupId) -> bool {
-        self.members().get(&group).is_some_and(|it| it.is_durable)
+        let members = self.members();
+        members
+            .get(&group)
+            .is_some_and(|it| it.storage.is_durable())
     }
 
     /// Returns the keys and the ticket gate of a group that this node has joined.

@@ -111,7 +111,7 @@ impl GroupDescriptor {
             config: config
                 .with_max_voters(self.max_voters)
                 .with_min_voters(self.min_voters),
-            storage: Storage::Durable,
+            requested_storage: Some(Storage::Durable),
             retention: Retention::default(),
             counts_downtime: false,
             join_only: true,

@@ -7,7 +7,7 @@ use smalti_consensus::clients::{
     Candidate, ClientOpening, ClientRequest, FollowEnd, GatewayAccepted, GatewayMessage,
     GatewayRefusal, RESULT_STREAMS, Service,
 };
-use smalti_consensus::config::Storage;
+use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::event_log::EventStart;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
@@ -199,14 +199,27 @@ pub(crate) struct MemberVerifier {
     groups: Groups,
     /// All groups share the gate, so that the tickets of each peer are validated only once.
     gate: Option<Gate>,
+    /// The storage that the members must have, unless this node adopts theirs.
+    storage: Option<Storage>,
 }
 
 impl MemberVerifier {
-    /// Creates a verifier for groups that require the same tickets as the one of `builder`.
-    pub(crate) fn new(name: &str, builder: GroupBuilder<NoOp>) -> Self {
+    /// Creates a verifier for groups that have the tickets and the storage of the one of `builder`,
+    /// and that this node joins with `preference`.
+    pub(crate) fn new(
+        name: &str,
+        builder: GroupBuilder<NoOp>,
+        preference: Option<LeadershipPreference>,
+    ) -> Self {
+        let adopts_storage = builder.options.adopts_storage(preference);
+        let storage = (!adopts_storage).then(|| builder.options.storage());
         let groups = builder.options.groups;
         let gate = groups.0.gates.open(name, builder.options.validators);
-        Self { groups, gate }
+        Self {
+            groups,
+            gate,
+            storage,
+        }
     }
 
     /// Checks that `peer` is a member of the group of `builder`, and would admit this node.
@@ -219,7 +232,6 @@ impl MemberVerifier {
         builder: GroupBuilder<NoOp>,
     ) -> Result<(), Error> {
         let failed = |end| Error::new(ErrorKind::Unavailable, end);
-        let storage = builder.options.storage;
         let (_, _, credentials) = builder.into_reader()?;
         // A peer without a ticket then causes no traffic, however many groups it lists.
         if !self.groups.has_tickets(self.gate.as_ref(), peer).await {
@@ -241,11 +253,8 @@ impl MemberVerifier {
         };
         let difference = if accepted.requires_tickets != ours {
             Difference::Tickets { ours }
-        } else if theirs != storage {
-            Difference::Storage {
-                ours: storage,
-                theirs,
-            }
+        } else if let Some(ours) = self.storage.filter(|ours| *ours != theirs) {
+            Difference::Storage { ours, theirs }
         } else {
             return Ok(());
         };

@@ -78,7 +78,8 @@ pub struct GroupStatus {
     /// Whether the node has been online at any time since it joined.
     pub(crate) has_been_online: bool,
     /// The number of reachable nodes that store the log and may write, including this node. A
-    /// reader normally has no bonds with other readers, and then does not count them.
+    /// reader normally has no bonds with other readers, and then does not count them. In a durable
+    /// group, a member without a data directory does not count.
     pub replicas: u32,
     /// Whether a voter is unreachable, or has failed and was removed without a replacement.
     pub has_lost_replica: bool,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::driver::{CallId, Outcome};
+use smalti_consensus::driver::{CallId, Outcome, Rejection};
 use smalti_consensus::ids::Version;
 use tokio::sync::Semaphore;
 
@@ -246,6 +246,20 @@ impl PendingCalls {
             self.requests.pop_front();
         }
     }
+}
+
+/// Returns the outcome with which a simulation fails `count` commands instead of submitting them.
+pub(super) fn injected_failure(
+    group: &str,
+    operation: &'static str,
+    count: usize,
+) -> Option<Outcome> {
+    if BuggifyPoint::Busy.fires_for(group, operation) {
+        return Some(Outcome::Rejected(Rejection::Busy { waiting: count }));
+    }
+    BuggifyPoint::UnknownDropped
+        .fires_for(group, operation)
+        .then_some(Outcome::Unknown)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod observed;
 pub(super) mod query;
 pub(super) mod resources;
 mod shutdown;
+pub(super) mod storage;
 pub(super) mod transfers;
 mod undecodable;
 pub(super) mod waiting;
@@ -84,6 +85,7 @@ pub(super) struct GroupWorkerParts {
     pub(super) creation: Creation,
     pub(super) resources: Arc<NodeResources>,
     pub(super) store: Option<GroupStore>,
+    pub(super) storage: storage::GroupStorage,
     pub(super) data_dir: Option<Arc<dyn Disk>>,
     pub(super) outputs: EventWriter,
     pub(super) status: watch::Sender<GroupStatus>,
@@ -163,6 +165,7 @@ pub(super) struct GroupWorker {
     abandonment: Option<Box<dyn Send>>,
     stopped: Option<Stopped>,
     has_ended: bool,
+    is_leading_without_disk: bool,
     /// Whether the member has received [`Event::Discard`].
     is_discarded: bool,
     /// Whether the last damage that was counted is not known to be repaired.
@@ -205,6 +208,7 @@ impl GroupWorker {
             abandonment: None,
             stopped: None,
             has_ended: false,
+            is_leading_without_disk: false,
             is_discarded: false,
             is_damaged: parts.resources.is_damaged(parts.group),
             undecodable_values: 0,
@@ -353,7 +357,7 @@ impl GroupWorker {
                 timeout,
             } => {
                 let count = commands.count() as usize;
-                if let Some(outcome) = injected_failure(&self.parts.name, operation, count) {
+                if let Some(outcome) = calls::injected_failure(&self.parts.name, operation, count) {
                     return self.reject_commands(count, cost, reply, &outcome);
                 }
                 let first = self
@@ -448,6 +452,7 @@ impl GroupWorker {
             }
             Input::Reachable(peer) => self.log.reachability(&self.published, peer, true),
             Input::Unreachable(peer) => self.log.reachability(&self.published, peer, false),
+            Input::SetPreference(it) => storage::check_preference(&self.parts, it),
             Input::Restart => self.log.is_restarting = true,
             _ => {}
         }
@@ -542,6 +547,7 @@ impl GroupWorker {
 
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
+        storage::report(&self.parts, &mut self.is_leading_without_disk);
         self.count_undecodable_values();
         let started = self.now();
         let before = self.version();
@@ -780,14 +786,4 @@ impl GroupWorker {
         // Fails only if there is no subscriber.
         let _ = self.parts.notices.send(notice);
     }
-}
-
-/// Returns the outcome with which a simulation fails `count` commands instead of submitting them.
-fn injected_failure(group: &str, operation: &'static str, count: usize) -> Option<Outcome> {
-    if BuggifyPoint::Busy.fires_for(group, operation) {
-        return Some(Outcome::Rejected(Rejection::Busy { waiting: count }));
-    }
-    BuggifyPoint::UnknownDropped
-        .fires_for(group, operation)
-        .then_some(Outcome::Unknown)
 }

@@ -1,6 +1,5 @@
 //! Ends a group on this node, and fails its pending requests.
 
-use smalti_consensus as consensus;
 use smalti_consensus::driver::{Outcome, Rejection, WriteId};
 
 use super::resources::SnapshotNeeds;
@@ -14,7 +13,7 @@ impl GroupWorker {
     /// Returns the reason for a stop as the application has caused it. A node leaves its in-memory
     /// groups when it shuts down, and shuts down a member to forget its copy.
     pub(super) fn reported_reason(&self, reason: Stopped) -> Stopped {
-        let is_volatile = self.config().storage == consensus::config::Storage::InMemory;
+        let is_volatile = self.parts.store.is_none();
         match reason {
             Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
             Stopped::ShutDown if self.is_discarded => Stopped::Left,

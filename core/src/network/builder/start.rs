@@ -196,6 +196,7 @@ impl NetworkBuilder {
                 .filter(|it| !it.is_empty())
                 .map(Zone::of),
             store: state.store.clone(),
+            has_data_dir: self.data_dir.is_some(),
             descriptors: state.descriptors,
             cache_bytes: self.cache_bytes.or(self.config.cache_bytes),
             skipped,
