@@ -67,7 +67,7 @@ fn strip_standard_paths(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
+    use std::collections::BTreeMap;
 
     use smalti_base::{text, wire};
 
@@ -103,8 +103,8 @@ mod tests {
         }
         assert_eq!(name::<Raw>(), "smalti_messaging::datum::Raw");
         assert_eq!(
-            name::<HashMap<String, Vec<u8>>>(),
-            "HashMap<String, Vec<u8>>"
+            name::<BTreeMap<String, Vec<u8>>>(),
+            "BTreeMap<String, Vec<u8>>"
         );
     }
 

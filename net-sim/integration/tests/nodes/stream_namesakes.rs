@@ -1,7 +1,5 @@
 //! Tests unrelated message types that have the same default stream id.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::any::type_name;
 use std::future::pending;
 use std::time::Duration;
