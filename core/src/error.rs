@@ -58,7 +58,7 @@ classify! {
         | Self::Decode(_)
         | Self::Violation { .. } => Incompatible,
         Self::HelloTimeout { .. } | Self::NoResponse { .. } => TimedOut,
-        Self::LocalPeer => InvalidInput,
+        Self::LocalPeer | Self::OtherMachine { .. } => InvalidInput,
         Self::Dial(_)
         | Self::Unstable { .. }
         | Self::Stream(_)

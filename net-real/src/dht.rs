@@ -352,6 +352,7 @@ mod tests {
             addresses: vec![address(1, 1)],
             advertised: Vec::new(),
             uses_all_interfaces: true,
+            is_protected: false,
         };
         let seen = Some(address(2, 0).ip());
         assert_eq!(

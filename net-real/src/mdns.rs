@@ -9,6 +9,11 @@
 //! requests. A task therefore replaces a daemon whose cache has grown too large. The daemon
 //! handles commands only while its socket is empty, so it cannot be replaced during a flood that
 //! saturates it.
+//!
+//! A protected node uses the responder in [`loopback`] instead of that daemon.
+
+mod loopback;
+mod packets;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -58,7 +63,19 @@ pub(crate) struct Mdns {
 impl Mdns {
     /// Advertises `presence` and starts browsing on the interfaces of its addresses.
     pub(crate) fn start(tokio: &Handle, presence: Presence) -> io::Result<Self> {
+        if presence.is_protected {
+            return Self::on_loopback(tokio, &presence, MDNS_PORT);
+        }
         Self::with_daemons(tokio, move || Daemon::start(&presence, MDNS_PORT))
+    }
+
+    /// Starts the responder of a protected node on the UDP port `mdns_port`.
+    fn on_loopback(tokio: &Handle, presence: &Presence, mdns_port: u16) -> io::Result<Self> {
+        let _context = tokio.enter();
+        let responder = loopback::Responder::bind(presence, mdns_port)?;
+        let (sender, found) = mpsc::channel(FOUND_MAX);
+        let task = tokio.spawn(responder.run(sender)).abort_handle();
+        Ok(Self { found, task })
     }
 
     /// Calls `start` for the first daemon, and for each replacement.
@@ -122,6 +139,17 @@ async fn supervise(
     }
 }
 
+/// Returns the value of the property [`NETWORK`]. The digest hides the network from hosts that do
+/// not know its name.
+fn network_digest(presence: &Presence) -> String {
+    presence.network.derive("multicast DNS").to_string()
+}
+
+/// Returns the name of a node's instance and host. A DNS label has at most 63 characters.
+fn instance_label(peer: PeerId) -> String {
+    peer.to_string()[..32].to_owned()
+}
+
 /// A daemon thread, which stops when this value is dropped.
 struct Daemon {
     daemon: ServiceDaemon,
@@ -137,11 +165,9 @@ impl Daemon {
     fn start(presence: &Presence, mdns_port: u16) -> io::Result<Self> {
         let port = presence.addresses.first().map_or(0, SocketAddr::port);
         let addresses: Vec<IpAddr> = presence.addresses.iter().map(SocketAddr::ip).collect();
-        // The digest hides the network from hosts that do not know its name.
-        let network = presence.network.derive("multicast DNS").to_string();
+        let network = network_digest(presence);
         let peer = presence.peer.to_string();
-        // A DNS label has at most 63 characters.
-        let name = &peer[..32];
+        let name = instance_label(presence.peer);
         let properties = [(NETWORK, network.as_str()), (PEER, peer.as_str())];
         let host = format!("{name}.local.");
         let advertised = if presence.uses_all_interfaces {
@@ -149,7 +175,7 @@ impl Daemon {
         } else {
             &addresses[..]
         };
-        let service = ServiceInfo::new(SERVICE, name, &host, advertised, port, &properties[..]);
+        let service = ServiceInfo::new(SERVICE, &name, &host, advertised, port, &properties[..]);
         let mut service = service.map_err(io::Error::other)?;
         if presence.uses_all_interfaces {
             // Interfaces may be added or removed later.
@@ -272,6 +298,7 @@ mod tests {
             addresses: vec![(Ipv4Addr::LOCALHOST, 9).into()],
             advertised: Vec::new(),
             uses_all_interfaces: false,
+            is_protected: false,
         }
     }
 
@@ -319,6 +346,28 @@ mod tests {
         let mut other = Mdns::with_daemons(&Handle::current(), start).unwrap();
         assert_eq!(node.next().await.id, presence(2).peer);
         assert_eq!(other.next().await.id, presence(1).peer);
+    }
+
+    #[tokio::test]
+    async fn a_protected_node_and_a_daemon_find_each_other() {
+        let tokio = Handle::current();
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        drop(socket);
+        let met = async {
+            let protected = |number| Mdns::on_loopback(&tokio, &presence(number), port).unwrap();
+            let address = |number| PeerAddr::new(presence(number).peer, presence(number).addresses);
+            let mut earlier = protected(1);
+            let start = move || Daemon::start(&presence(2), port);
+            let mut daemon = Mdns::with_daemons(&tokio, start).unwrap();
+            assert_eq!(earlier.next().await, address(2));
+            assert_eq!(daemon.next().await, address(1));
+            drop(earlier);
+            let mut later = protected(3);
+            assert_eq!(daemon.next().await, address(3));
+            while later.next().await != address(2) {}
+        };
+        tokio::time::timeout(TIMEOUT, met).await.unwrap();
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@
 //! randomness.
 
 use std::future::Future;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ use smalti_core::runtime::{
 };
 use smalti_core::{Backend, DefaultBackend, Provides, Wal, WalOptions};
 use smalti_discovery::PeerEntry;
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 #[cfg(feature = "dht")]
 use crate::dht::DhtDiscovery;
@@ -230,6 +230,10 @@ impl Transport for QuicRuntime {
         std::env::var("COMPUTERNAME").ok()
     }
 
+    fn is_own_address(&self, ip: IpAddr) -> bool {
+        interface_addresses().contains(&ip.to_canonical())
+    }
+
     fn record_name(&self, entry: &PeerEntry) {
         if let Some(name) = entry.name() {
             record_node_name(*entry.id(), name, entry.started_at());
@@ -358,6 +362,12 @@ impl Spawner for QuicRuntime {
         if !try_spawn(Box::new(run), spawn) {
             tracing::error!(task = name, "failed to start a blocking task");
         }
+    }
+
+    fn may_block(&self) -> bool {
+        // A task that blocks could occupy the only worker. Tokio also reports a task's id while it
+        // drops that task, and inside `spawn_blocking`.
+        self.tokio.runtime_flavor() == RuntimeFlavor::MultiThread && tokio::task::try_id().is_none()
     }
 }
 

@@ -35,7 +35,7 @@ mod sealed {
 impl<K: Kind> sealed::Sealed for Id<K> {}
 impl<K: Kind> Random for Id<K> {
     fn random() -> Self {
-        Self::from_bytes(random_bytes())
+        Self::from_bytes(random_bytes()).into_generated()
     }
 }
 
@@ -72,6 +72,11 @@ mod tests {
     use smalti_base::id::NetworkId;
 
     use super::*;
+
+    #[test]
+    fn a_random_id_is_generated() {
+        assert!(NetworkId::random().is_generated());
+    }
 
     #[test]
     fn random_values_differ() {

@@ -3,6 +3,7 @@
 use smalti_base::id::PeerId;
 use smalti_base::wire::{CloseCode, FrameError, HelloError, PeerAddr, WireDecodeError};
 
+use super::scope::PROTECTION_HINT;
 use crate::runtime::{ConnectionError, DialError, StreamError};
 
 /// Describes the addresses that were tried to reach `peer`, for an error message.
@@ -51,6 +52,13 @@ pub enum LinkError {
     /// it.
     #[error("a peer without an id cannot be authenticated, because the network has no secret")]
     Unauthenticated,
+    /// The peer has no address on this machine, and this node is
+    /// [protected](crate::NetworkBuilder::with_open_network).
+    #[error("cannot dial {address}: {}", PROTECTION_HINT)]
+    OtherMachine {
+        /// The first address or host name of the peer.
+        address: String,
+    },
     /// The peer is this node.
     #[error("the peer is this node itself")]
     LocalPeer,
@@ -117,6 +125,7 @@ impl LinkError {
             Self::ShuttingDown => CloseCode::GRACEFUL_SHUTDOWN,
             Self::Dial(_)
             | Self::Unauthenticated
+            | Self::OtherMachine { .. }
             | Self::LocalPeer
             | Self::Unstable { .. }
             | Self::NoResponse { .. }

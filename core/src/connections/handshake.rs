@@ -10,6 +10,7 @@ use smalti_base::wire::{
 };
 
 use super::LinkError;
+use super::scope::Scope;
 use crate::connections::framed::{FrameReadError, FrameReader, write_all};
 use crate::runtime::{BiStream, Connection, ConnectionError, SendStream, StreamError};
 
@@ -23,6 +24,7 @@ pub(crate) struct LocalIdentity {
     /// The secrets that this node accepts from peers. When this node dials, it proves that it knows
     /// the first secret.
     pub(crate) secrets: Vec<NetworkSecret>,
+    pub(crate) scope: Scope,
 }
 
 /// The content of a peer's validated hello, and the connection for which it is valid.

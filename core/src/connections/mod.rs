@@ -16,6 +16,7 @@ mod pool;
 mod refusals;
 mod relay_fallback;
 mod requests;
+pub(crate) mod scope;
 mod serving;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{ADDRESSES_MAX, Alpn, HostAddr};
 
+use super::scope::resolve_localhost;
 use super::{Connections, LinkError};
 use crate::runtime::{Connection, DialError};
 
@@ -26,6 +27,10 @@ impl Connections {
         hosts: &[HostAddr],
         protocol: Alpn,
     ) -> Result<Arc<dyn Connection>, LinkError> {
+        // Safety: addresses also come from gossip and from the data directory, and every dial
+        // passes this point. A protected node must not reveal its network to another machine.
+        self.check_scope(&addresses, hosts)?;
+        addresses.retain(|address| self.may_dial(address));
         if addresses.is_empty() {
             let (found, failure) = self.resolve(peer, hosts).await;
             if found.is_empty() {
@@ -93,6 +98,10 @@ impl Connections {
         let mut addresses = Vec::new();
         let mut failure = None;
         for host in hosts {
+            if self.is_protected() {
+                addresses.extend(resolve_localhost(host).into_iter().flatten());
+                continue;
+            }
             let resolving = self.tasks().runtime().resolve(host.clone());
             let resolved = self.tasks().timeout(RESOLVE_TIMEOUT, "resolve", resolving);
             let reason = match resolved.await {

@@ -198,7 +198,9 @@ impl Discovery {
     ///
     /// # Errors
     /// Returns [`ErrorKind::Unavailable`] for the first peer that has no known address. The other
-    /// peers are still dialled. Returns [`ErrorKind::Stopped`] if the node is shutting down.
+    /// peers are still dialled. Returns [`ErrorKind::InvalidInput`], and dials no peer, if this
+    /// node is [protected](crate::NetworkBuilder::with_open_network) and a peer is on another
+    /// machine. Returns [`ErrorKind::Stopped`] if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the peers may still be dialled.
@@ -212,6 +214,9 @@ impl Discovery {
     pub async fn dial<M>(&self, peers: impl OneOrMany<PeerAddr, M>) -> Result<(), Error> {
         let mut list = Vec::new();
         peers.append_to(&mut list);
+        for peer in &list {
+            self.check_scope(peer)?;
+        }
         let (known, unknown): (Vec<_>, Vec<_>) =
             list.into_iter().partition(|peer| self.has_address(peer));
         self.request(Command::Dial(known)).await?;
@@ -228,8 +233,9 @@ impl Discovery {
     /// # Errors
     /// Returns [`ErrorKind::Unavailable`] if the peer has no known address. Fails if
     /// the peer is unreachable or the exchange is interrupted. Entries that were received before
-    /// the error remain in the catalog. Returns [`ErrorKind::Stopped`] if the node is shutting
-    /// down.
+    /// the error remain in the catalog. Returns [`ErrorKind::InvalidInput`] if this node is
+    /// [protected](crate::NetworkBuilder::with_open_network) and the peer is on another machine.
+    /// Returns [`ErrorKind::Stopped`] if the node is shutting down.
     ///
     /// # Cancel safety
     /// If the future is dropped, the exchange may continue in the background.
@@ -246,7 +252,18 @@ impl Discovery {
         if !self.has_address(&peer) {
             return Err(no_address(peer.id));
         }
+        self.check_scope(&peer)?;
         self.request(Command::SyncWith(peer)).await
+    }
+
+    fn check_scope(&self, peer: &PeerAddr) -> Result<(), Error> {
+        let connections = &self.0.connections;
+        Ok(connections.check_scope(&peer.addresses, &peer.hosts)?)
+    }
+
+    /// Returns whether the node stays on its machine.
+    pub(super) fn is_protected(&self) -> bool {
+        self.0.connections.is_protected()
     }
 
     /// Returns `true` if `peer` includes an address, or if this node knows how to reach it.

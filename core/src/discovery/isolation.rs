@@ -10,6 +10,7 @@ use smalti_discovery::BootstrapPeer;
 use super::Discovery;
 use super::cli::lasting_peers;
 use crate::connections::LinkError;
+use crate::connections::scope::PROTECTION_HINT;
 use crate::runtime::DialError;
 use crate::task::Tasks;
 
@@ -91,7 +92,12 @@ impl Discovery {
             return None;
         }
         let described = self.bootstrap_errors().describe();
-        Some(described.unwrap_or_else(|| "no bootstrap peer is set".to_owned()))
+        let described = described.unwrap_or_else(|| "no bootstrap peer is set".to_owned());
+        Some(if self.is_protected() {
+            format!("{described}; {PROTECTION_HINT}")
+        } else {
+            described
+        })
     }
 }
 
@@ -105,6 +111,7 @@ pub(crate) fn warn_if_isolated(tasks: &Tasks, discovery: &Discovery, is_searchin
         return;
     }
     let timers = tasks.clone();
+    let hint = discovery.is_protected().then_some(PROTECTION_HINT);
     let mut catalog = discovery.catalog_watch();
     tasks.spawn("wait for the first peer", async move {
         let found = catalog.wait_for(|catalog| lasting_peers(catalog).next().is_some());
@@ -113,7 +120,12 @@ pub(crate) fn warn_if_isolated(tasks: &Tasks, discovery: &Discovery, is_searchin
             return;
         }
         if let Some(bootstrap) = errors.describe() {
-            tracing::warn!(%bootstrap, "no peer found after {WARN_AFTER:?}");
+            tracing::warn!(%bootstrap, hint, "no peer found after {WARN_AFTER:?}");
+        } else if let Some(hint) = hint {
+            tracing::warn!(
+                "no peer found after {WARN_AFTER:?}; {hint}. If this node is meant to run alone, \
+                 set `no_auto_bootstrap`"
+            );
         } else {
             tracing::warn!(
                 "no peer found after {WARN_AFTER:?}; set bootstrap peers if this network blocks \

@@ -1,6 +1,7 @@
 //! The builder that configures and starts a node.
 
 mod config;
+mod protection;
 mod secrets;
 mod start;
 
@@ -204,7 +205,8 @@ impl NetworkBuilder {
     /// secret is empty or only whitespace, [`build`](Self::build) fails. A trailing line ending is
     /// not part of the secret.
     ///
-    /// By default there is no secret, and the network is [open](Self::with_open_network).
+    /// By default there is no secret, and a node of a named network is
+    /// [protected](Self::with_open_network): it stays on its machine.
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
         self.network_secret = Some(secrets::without_line_ending(&secret.into()));
         self
@@ -232,12 +234,16 @@ impl NetworkBuilder {
         self
     }
 
-    /// Declares that the network intentionally has no [secret](Self::with_network_secret).
+    /// Lets a named network without a [secret](Self::with_network_secret) span machines.
     ///
-    /// Any host that can reach a node and knows or guesses the network id can join an open network.
-    /// A node that listens beyond loopback without a secret therefore logs one warning when it
-    /// starts. This method only suppresses that warning. If a secret is also set,
-    /// [`build`](Self::build) fails.
+    /// Any host that can reach a node and knows or guesses the name can join an open network, and
+    /// read and overwrite its data. If a secret is also set, [`build`](Self::build) fails.
+    ///
+    /// By default, a node is *protected* unless it has a secret or a
+    /// [generated](NetworkId::is_generated) network id. A protected node listens and searches only
+    /// on loopback, and uses no relay. Its `build` fails if a listen, advertised or bootstrap
+    /// address is not a loopback address or `localhost`, or if the DHT or relaying is enabled. The
+    /// [metrics server](Self::with_prometheus_addr) and simulated nodes are exempt.
     pub const fn with_open_network(mut self) -> Self {
         self.is_open = true;
         self
@@ -245,7 +251,8 @@ impl NetworkBuilder {
 
     /// Sets the addresses to listen on. The node uses the first address that it can bind.
     ///
-    /// By default, the node listens on all interfaces at a free port.
+    /// By default, the node listens at a free port on all interfaces, or only on loopback if it is
+    /// [protected](Self::with_open_network).
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
@@ -357,8 +364,8 @@ impl NetworkBuilder {
     /// default.
     ///
     /// Nodes can then find each other across the internet using only the network name and secret.
-    /// The node publishes an encrypted record under a key that is derived from both. Without a
-    /// [secret](Self::with_network_secret), any host that knows the name can read and write the
+    /// The node publishes an encrypted record under a key that is derived from both. In an
+    /// [open network](Self::with_open_network), any host that knows the name can read and write the
     /// record. The record contains the node's addresses, and one further address that combines the
     /// node's listen port with the public IP address that DHT nodes observe.
     ///
@@ -464,7 +471,8 @@ impl NetworkBuilder {
     /// `/readyz` returns status 503 while a group of this node is
     /// [unavailable](crate::groups::Unavailable). The endpoints have no authentication. They expose
     /// ids, names, counters and error messages, but no application data. All requests share one
-    /// snapshot of the metrics, which is at most 1 s old.
+    /// snapshot of the metrics, which is at most 1 s old. A [protected](Self::with_open_network)
+    /// node may use any address, because no host can join through this server.
     pub const fn with_prometheus_addr(mut self, address: SocketAddr) -> Self {
         self.prometheus_addr = Some(address);
         self

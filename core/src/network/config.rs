@@ -48,7 +48,7 @@ pub struct Config {
     /// The secrets that are also accepted during a rotation.
     /// See [`with_accepted_secret`](super::NetworkBuilder::with_accepted_secret).
     pub accepted_secrets: Vec<Secret>,
-    /// Whether the network intentionally has no secret.
+    /// Whether a named network without a secret may span machines.
     /// See [`with_open_network`](super::NetworkBuilder::with_open_network).
     pub open_network: bool,
     /// The addresses to listen on, of which the first available one is used.

@@ -2,10 +2,12 @@
 
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::mutant;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, PeerAddr};
 use tokio_util::sync::CancellationToken;
@@ -28,13 +30,27 @@ use crate::task::stopped::Stopped;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
+/// The time that a thread which has waited for the shutdown has to drop its other handles.
+const HANDLE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
 /// A handle to a running node, and the entry point to discovery, streams, functions and groups.
 ///
-/// Clones refer to the same node. When the last clone is dropped, the node shuts down gracefully in
-/// the background. Call [`shutdown`](Self::shutdown) to start the shutdown explicitly and wait for
-/// it. Other handles, such as collections, streams and [`Discovery`], do not keep the node alive.
-/// The node logs a warning if it was dropped while handles of groups, collections, streams or
-/// functions remain, because those stop working.
+/// Clones refer to the same node. When the last clone is dropped, the node shuts down gracefully.
+/// Call [`shutdown`](Self::shutdown) to start the shutdown explicitly and wait for it. Other
+/// handles, such as collections, streams and [`Discovery`], do not keep the node alive. The node
+/// logs a warning if it was dropped while handles of groups, collections, streams or functions
+/// remain, because those stop working.
+///
+/// # Shutdown on drop
+/// If the node runs on a multi-thread tokio runtime, and the last clone is dropped outside any
+/// task, the drop blocks until the node has shut down. Returning from `#[tokio::main]`, or a panic
+/// in it, therefore delivers the queued messages. The wait lasts at most the [graceful departure
+/// window](crate::discovery::ConfigBuilder::with_graceful_departure_window), and ends if the
+/// runtime stops. A drop does not wait for a shutdown that `shutdown` has started.
+///
+/// In all other cases, the shutdown runs in the background and is lost if the runtime ends. Call
+/// `shutdown` before `main` returns if the node runs on a current-thread runtime, if a spawned task
+/// or a `static` holds a clone, and before you exit the process in another way.
 ///
 /// # Examples
 /// ```no_run
@@ -66,15 +82,40 @@ pub(super) struct NetworkInner {
     tasks: Tasks,
     depart: CancellationToken,
     departed: watch::Receiver<bool>,
-    /// Whether the drop of this value has started the shutdown.
-    is_dropped: Arc<AtomicBool>,
+    /// Set if the drop of this value has started the shutdown.
+    dropped: Arc<OnceLock<DropMode>>,
+    /// Disconnects once the shutdown has ended, or once the runtime has dropped it.
+    ended: Mutex<mpsc::Receiver<()>>,
+    departure_window: Duration,
+}
+
+/// The behaviour of the thread that has dropped the last [`Network`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DropMode {
+    Waits,
+    Continues,
 }
 
 impl Drop for NetworkInner {
     fn drop(&mut self) {
-        let is_running = !self.depart.is_cancelled();
-        self.is_dropped.store(is_running, Ordering::Release);
+        // An application that has stopped waiting for `shutdown` wants to exit immediately.
+        if self.depart.is_cancelled() {
+            return;
+        }
+        // Safety: after `main` has returned, the runtime ends and discards the queued messages.
+        let mode = *self.dropped.get_or_init(|| {
+            if !mutant!(DropSkipsShutdown) && self.tasks.runtime().may_block() {
+                DropMode::Waits
+            } else {
+                DropMode::Continues
+            }
+        });
         self.depart.cancel();
+        if mode == DropMode::Waits {
+            let ended = self.ended.lock().ignore_poison();
+            // After a timeout, the shutdown continues in the background.
+            let _ = ended.recv_timeout(self.departure_window);
+        }
     }
 }
 
@@ -101,11 +142,13 @@ pub(crate) struct NetworkParts {
 impl Network {
     /// Starts a node of the network `id` with the default settings.
     ///
-    /// The node has a new identity and listens on all interfaces at a free port. The future does
-    /// not wait for any peer.
+    /// The node has a new identity and listens at a free port. The future does not wait for any
+    /// peer.
     ///
-    /// The network has no secret, so any host that knows or guesses `id` can join, and the node
-    /// logs a warning. In production, use [`NetworkBuilder::with_network_secret`].
+    /// If `id` is a name, the node is [protected](NetworkBuilder::with_open_network), and meets
+    /// only the nodes on this machine. If `id` is [generated](NetworkId::is_generated), the node
+    /// listens on all interfaces, and admits any host that knows the id. In production, use
+    /// [`NetworkBuilder::with_network_secret`].
     ///
     /// # Errors
     /// Fails if no socket can be bound.
@@ -215,8 +258,9 @@ impl Network {
             departure_window: parts.departure_window,
         };
         let requested = depart.clone();
-        let is_dropped = Arc::new(AtomicBool::new(false));
-        let was_dropped = is_dropped.clone();
+        let dropped = Arc::<OnceLock<DropMode>>::default();
+        let drop_mode = dropped.clone();
+        let (ending, ended) = mpsc::channel();
         let orphaned = metrics.orphaned_handles.clone();
         let tasks = parts.tasks.clone();
         // The supervisor is not one of the node's tasks, because it cancels them and waits for
@@ -226,10 +270,15 @@ impl Network {
             Box::pin(async move {
                 requested.cancelled().await;
                 supervisor.shut_down().await;
+                drop(ending);
+                if drop_mode.get() == Some(&DropMode::Waits) {
+                    let deadline = tasks.runtime().now() + HANDLE_GRACE_PERIOD;
+                    tasks.runtime().sleep_until(deadline, "handles").await;
+                }
                 // The tasks have ended, so the remaining handles belong to the application. It has
                 // also had the time to drop those that it owned together with the `Network`.
                 let handles = tasks.open_handles();
-                if was_dropped.load(Ordering::Acquire) && handles > 0 {
+                if drop_mode.get().is_some() && handles > 0 {
                     orphaned.store(handles, Ordering::Relaxed);
                     warn_limited!(
                         tasks,
@@ -254,7 +303,9 @@ impl Network {
             tasks: parts.tasks,
             depart,
             departed,
-            is_dropped,
+            dropped,
+            ended: Mutex::new(ended),
+            departure_window: parts.departure_window,
         }))
     }
 
@@ -547,10 +598,13 @@ impl std::fmt::Debug for Local {
 #[cfg(test)]
 mod tests {
     use std::any::Any;
+    use std::pin::pin;
+
+    use smalti_base::{Mutant, assert_noticed};
 
     use super::*;
     use crate::GroupKey;
-    use crate::network::isolated_runtime::IsolatedRuntime;
+    use crate::network::isolated_runtime::{IsolatedRuntime, poll};
 
     /// Drops a node whose application retains the result of `open`, and returns the number of
     /// handles that the node reports.
@@ -601,5 +655,39 @@ mod tests {
             handles
         };
         assert_eq!(orphaned_by(shuts_down), 0);
+    }
+
+    #[test]
+    fn a_drop_that_may_block_waits_for_the_shutdown() {
+        let (blocked, has_blocked) = mpsc::channel();
+        let runtime = Arc::new(IsolatedRuntime::with_blocking(blocked.clone()));
+        let network = runtime.node();
+        let tasks = network.tasks().clone();
+        let mut departed = network.0.departed.clone();
+        let has_ended = std::thread::scope(|scope| {
+            // No task runs before the drop has decided to wait, or has returned.
+            scope.spawn(move || {
+                has_blocked.recv().unwrap();
+                while runtime
+                    .run_without("", departed.wait_for(|it| *it))
+                    .is_none()
+                {}
+            });
+            drop(network);
+            let has_ended = poll(pin!(tasks.ended())).is_ready();
+            let _ = blocked.send(());
+            has_ended
+        });
+        assert!(has_ended, "the drop has returned before the shutdown");
+    }
+
+    #[test]
+    fn a_drop_that_skips_the_shutdown_is_detected() {
+        let test: fn(()) = |()| a_drop_that_may_block_waits_for_the_shutdown();
+        assert_noticed(
+            &[(Mutant::DropSkipsShutdown, test, "before the shutdown")],
+            |mutant| Mutant::enable_on_thread(Some(mutant)),
+        );
+        Mutant::enable_on_thread(None);
     }
 }

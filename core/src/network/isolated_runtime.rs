@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll, Waker};
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
@@ -36,6 +36,8 @@ pub(crate) struct IsolatedRuntime {
     /// The simulated time, in nanoseconds.
     now: Arc<AtomicU64>,
     seeds: AtomicU64,
+    /// If set, a thread may block, and reports here that it is about to.
+    blocked: Option<mpsc::Sender<()>>,
 }
 
 /// Polls a future once with a no-op waker.
@@ -44,6 +46,14 @@ pub(crate) fn poll<F: Future + ?Sized>(future: Pin<&mut F>) -> Poll<F::Output> {
 }
 
 impl IsolatedRuntime {
+    /// Creates a runtime on which a thread may block. The receiver of `blocked` must then step it.
+    pub(crate) fn with_blocking(blocked: mpsc::Sender<()>) -> Self {
+        Self {
+            blocked: Some(blocked),
+            ..Self::default()
+        }
+    }
+
     /// Starts a node with a data directory on this runtime.
     pub(crate) fn node(self: &Arc<Self>) -> Network {
         let builder = NetworkBuilder::new("test").with_data_dir("data");
@@ -89,6 +99,10 @@ impl Spawner for IsolatedRuntime {
 
     fn blocking(&self, name: &'static str, work: BlockingWork) {
         self.spawn(name, Box::pin(async move { work()() }));
+    }
+
+    fn may_block(&self) -> bool {
+        self.blocked.as_ref().is_some_and(|it| it.send(()).is_ok())
     }
 }
 

@@ -28,9 +28,11 @@
 //!   traffic that they forward.
 //! - A node admits only peers that prove the network id and, if one is set, the [network
 //!   secret](NetworkBuilder::with_network_secret).
+//! - A node of a named network without a secret [stays on its
+//!   machine](NetworkBuilder::with_open_network), unless the network is declared open.
 //! - Starting a node never waits for peers. The node joins the network in the background.
 //! - A node shuts down gracefully when [`Network::shutdown`] is called or the last handle is
-//!   dropped.
+//!   dropped. Returning from `main` [waits for that shutdown](Network#shutdown-on-drop).
 
 pub(crate) mod backend;
 mod builder;

@@ -23,6 +23,8 @@ pub struct Presence {
     /// Whether the node listens on all interfaces, including those that are added later. If not,
     /// discovery uses only the interfaces of `addresses`.
     pub uses_all_interfaces: bool,
+    /// Whether the node must send no packet on any interface except loopback.
+    pub is_protected: bool,
 }
 
 /// The keys that protect a network's records in the DHT.

@@ -43,7 +43,7 @@ mod variation;
 
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -110,6 +110,13 @@ pub trait Transport: Send + Sync + 'static {
     /// implementation returns `None`.
     fn host_name(&self) -> Option<String> {
         None
+    }
+
+    /// Returns whether `ip` belongs to an interface of this machine. The default implementation
+    /// returns `false`.
+    #[doc(hidden)]
+    fn is_own_address(&self, _ip: IpAddr) -> bool {
+        false
     }
 
     /// Records the name in `entry`, so that logs and errors show it instead of the node's id. The
@@ -186,8 +193,8 @@ pub trait Entropy: Send + Sync + 'static {
         Variation::default()
     }
 
-    /// Returns whether the node runs in a simulation. A simulated node does not warn about a
-    /// missing secret, and checks that all its messages can be decoded. The default is `false`.
+    /// Returns whether the node runs in a simulation. A simulated node needs no secret to span
+    /// hosts, and checks that all its messages can be decoded. The default is `false`.
     #[doc(hidden)]
     fn is_simulated(&self) -> bool {
         false
@@ -211,4 +218,12 @@ pub trait Spawner: Send + Sync + 'static {
     /// The callback is not called if the work panics (the panic is reported), if the host has
     /// crashed, or if the runtime has shut down.
     fn blocking(&self, name: &'static str, work: BlockingWork);
+
+    /// Returns whether the calling thread may block while other threads run the node's tasks.
+    ///
+    /// If it may, dropping the last [`Network`](crate::Network) waits for the shutdown. The default
+    /// implementation returns `false`.
+    fn may_block(&self) -> bool {
+        false
+    }
 }

@@ -59,13 +59,15 @@ pub fn parse(type_name: &str, text: &str) -> Result<[u8; 32], Error> {
 /// Implements `Display`, `Debug`, `FromStr`, `short()` and serde for a type that has `as_bytes` and
 /// `from_bytes`. Text formats use hexadecimal digits, and binary formats use raw bytes.
 ///
-/// A doc comment before `impl` is appended to the documentation of `short()`.
+/// A doc comment before `impl` is appended to the documentation of `short()`. The function
+/// `parsed` is applied to each value that is parsed from text.
 #[macro_export]
 macro_rules! text_and_serde {
     (
         $(#[$example:meta])*
         impl [$($generic:ident)?] for $type:ty, $type_name:literal
         $(, $(#[$doc:meta])* label = $label:path)?
+        $(; parsed = $parsed:path)?
     ) => {
         impl $(<$generic>)? $type {
             /// Returns the first ten hexadecimal digits, for display. The result is not unique.
@@ -96,7 +98,7 @@ macro_rules! text_and_serde {
             type Err = $crate::Error;
 
             fn from_str(text: &str) -> Result<Self, Self::Err> {
-                $crate::id::hex::parse($type_name, text).map(Self::from_bytes)
+                $crate::id::hex::parse($type_name, text).map(Self::from_bytes)$(.map($parsed))?
             }
         }
 

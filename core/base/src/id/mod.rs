@@ -176,12 +176,16 @@ pub mod kind {
 /// ```
 pub struct Id<K> {
     bytes: [u8; 32],
-    /// The name from which the id was hashed, or empty if it is unknown. Comparisons ignore it.
-    name: &'static str,
+    /// The name from which the id was hashed, empty if it is unknown, or `None` if the id was
+    /// generated. A separate flag would enlarge every id. Comparisons and encodings ignore it.
+    name: Option<&'static str>,
     kind: PhantomData<fn() -> K>,
 }
 
 /// The identifier of a network. Nodes of different networks reject each other's connections.
+///
+/// A network without a secret spans machines only if its id [is generated](Id::is_generated), or
+/// if it is declared open. Such an id admits every host that knows it, so keep it private.
 pub type NetworkId = Id<kind::Network>;
 /// The identifier of a stream, which matches producers with consumers.
 pub type StreamId = Id<kind::Stream>;
@@ -206,7 +210,7 @@ impl<K: Kind> Id<K> {
     pub const fn named(name: &str) -> Self {
         let name = name.as_bytes();
         if let Some(bytes) = hex::decode(name) {
-            return Self::from_bytes(bytes);
+            return Self::from_bytes(bytes).into_generated();
         }
         let mut input = [0u8; const_blake3::INPUT_LEN_MAX];
         let mut len = 0;
@@ -223,8 +227,8 @@ impl<K: Kind> Id<K> {
     #[must_use]
     pub const fn of_literal(name: &'static str) -> Self {
         let mut id = Self::named(name);
-        if hex::decode(name.as_bytes()).is_none() {
-            id.name = name;
+        if !id.is_generated() {
+            id.name = Some(name);
         }
         id
     }
@@ -242,13 +246,13 @@ impl<K: Kind> Id<K> {
     /// ```
     #[must_use]
     pub fn derive(&self, part: impl AsRef<[u8]>) -> Self {
-        Self::from_bytes(
-            Digest::of(
-                "derived id",
-                &[K::DOMAIN.as_bytes(), &self.bytes, part.as_ref()],
-            )
-            .0,
-        )
+        let parts = [K::DOMAIN.as_bytes(), &self.bytes, part.as_ref()];
+        let child = Self::from(Digest::of("derived id", &parts));
+        if self.is_generated() {
+            child.into_generated()
+        } else {
+            child
+        }
     }
 
     /// Generates a random id.
@@ -256,7 +260,7 @@ impl<K: Kind> Id<K> {
     pub fn from_rng(rng: &mut impl Rng) -> Self {
         let mut bytes = [0; 32];
         rng.fill_bytes(&mut bytes);
-        Self::from_bytes(bytes)
+        Self::from_bytes(bytes).into_generated()
     }
 }
 
@@ -287,14 +291,43 @@ const fn append(
 }
 
 impl<K> Id<K> {
-    /// Creates an id from its bytes.
+    /// Creates an id from its bytes. The id does not count as [generated](Self::is_generated),
+    /// because the bytes may be the hash of a name.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self {
             bytes,
-            name: "",
+            name: Some(""),
             kind: PhantomData,
         }
+    }
+
+    /// Records that the bytes are random.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn into_generated(self) -> Self {
+        Self { name: None, ..self }
+    }
+
+    /// Returns whether the id was generated, so that it cannot be guessed like a name.
+    ///
+    /// An id is generated if it comes from `random`, from [`from_rng`](Self::from_rng) or from 64
+    /// hexadecimal digits, or if it was [derived](Self::derive) from such an id. The property does
+    /// not affect comparisons, and binary formats do not preserve it.
+    ///
+    /// # Examples
+    /// ```
+    /// # mod smalti { pub use smalti_base::id::*; }
+    /// use smalti::NetworkId;
+    ///
+    /// // The output of `smalti secret`.
+    /// let id = "5d1c0e7a9b3f4862c7d05e91a4b8f3267e0c9d5a1b4f8e3276c0d9a5e1b7f483";
+    /// assert!(NetworkId::from(id).is_generated());
+    /// assert!(!NetworkId::from("shop").is_generated());
+    /// ```
+    #[must_use]
+    pub const fn is_generated(&self) -> bool {
+        self.name.is_none()
     }
 
     /// Returns the bytes of the id.
@@ -310,10 +343,9 @@ impl<K> Id<K> {
     /// among the first 65,536 such names in the process.
     #[must_use]
     pub const fn name(&self) -> Option<&'static str> {
-        if self.name.is_empty() {
-            None
-        } else {
-            Some(self.name)
+        match self.name {
+            Some(name) if !name.is_empty() => Some(name),
+            _ => None,
         }
     }
 
@@ -362,9 +394,9 @@ impl<K> Hash for Id<K> {
 impl<K: Kind> From<&str> for Id<K> {
     fn from(name: &str) -> Self {
         match hex::decode(name.as_bytes()) {
-            Some(bytes) => Self::from_bytes(bytes),
+            Some(bytes) => Self::from_bytes(bytes).into_generated(),
             None => Self {
-                name: names::intern(name),
+                name: Some(names::intern(name)),
                 ..Self::from_bytes(Digest::of(K::DOMAIN, &[name.as_bytes()]).0)
             },
         }
@@ -389,7 +421,7 @@ impl<K> From<Digest> for Id<K> {
     }
 }
 
-crate::text_and_serde!(impl [K] for Id<K>, "id");
+crate::text_and_serde!(impl [K] for Id<K>, "id"; parsed = Self::into_generated);
 
 /// Converts a constant string or a constant [`Id`] to an id. Declaration macros use this type
 /// because `Into` is not available in constants.
@@ -486,6 +518,39 @@ mod tests {
         assert_eq!(*from_elsewhere.label(), ORDERS.short());
         assert_eq!(StreamId::from(HEX).name(), None);
         assert_eq!(StreamId::from("x".repeat(101)).name(), None);
+    }
+
+    #[test]
+    fn only_random_and_hexadecimal_ids_are_generated() {
+        use rand::SeedableRng;
+
+        let random = NetworkId::from_rng(&mut rand_chacha::ChaCha8Rng::seed_from_u64(1));
+        let json = serde_json::to_string(&random).unwrap();
+        for id in [
+            random,
+            random.derive("tenant"),
+            unique_id!(HEX),
+            NetworkId::named(HEX),
+            NetworkId::from(HEX.to_uppercase()),
+            HEX.parse().unwrap(),
+            serde_json::from_str(&json).unwrap(),
+        ] {
+            assert!(id.is_generated() && id.name().is_none(), "{id}");
+            assert_eq!(id, NetworkId::from_bytes(*id.as_bytes()));
+        }
+        for id in [
+            unique_id!("shop"),
+            NetworkId::named("shop"),
+            NetworkId::from("shop").derive("tenant"),
+            NetworkId::from(""),
+            NetworkId::from("x".repeat(101)),
+            NetworkId::from(&HEX[1..]),
+            NetworkId::from(Digest::of("shop", &[])),
+            NetworkId::from_bytes(*random.as_bytes()),
+            postcard::from_bytes(random.as_bytes()).unwrap(),
+        ] {
+            assert!(!id.is_generated(), "{id}");
+        }
     }
 
     #[test]

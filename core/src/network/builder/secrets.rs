@@ -43,22 +43,11 @@ impl NetworkBuilder {
         }
     }
 
-    /// Returns the warning about a missing or short secret, if one applies.
+    /// Returns the warning about a short secret, if it applies.
     pub(super) fn secret_warning(&self) -> Option<&'static str> {
         let is_short = |secret: &String| secret.len() < Self::RECOMMENDED_SECRET_LEN;
-        if self.secrets().any(is_short) {
-            return Some(
-                "network secret is short and can be guessed offline; generate one with \
-                 `smalti secret`",
-            );
-        }
-        let mut addresses = self.addresses.iter();
-        let is_loopback =
-            !self.addresses.is_empty() && addresses.all(|it| it.ip().to_canonical().is_loopback());
-        (self.network_secret.is_none() && !self.is_open && !is_loopback).then_some(
-            "network has no secret, so any host that knows or guesses its name can join; set \
-             with_network_secret (--network-secret), or confirm with with_open_network \
-             (--open-network)",
+        self.secrets().any(is_short).then_some(
+            "network secret is short and can be guessed offline; generate one with `smalti secret`",
         )
     }
 

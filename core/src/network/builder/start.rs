@@ -8,14 +8,16 @@ use bytes::Bytes;
 use smalti_base::Error;
 use smalti_base::error::{ErrorKind, context, invalid_input};
 use smalti_base::id::{Digest, GroupId, Incarnation, NetworkId, SecretKey};
-use smalti_base::wire::NetworkSecret;
+use smalti_base::wire::{CloseCode, NetworkSecret};
 use smalti_consensus::ids::Zone;
 use smalti_discovery::{BootstrapPeer, Config, Identity};
 use tokio::sync::mpsc;
 
 use super::NetworkBuilder;
+use super::protection::require_loopback;
 use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
+use crate::connections::scope::Scope;
 use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
@@ -78,8 +80,12 @@ impl ProtocolListeners {
 
 impl NetworkBuilder {
     /// Opens the data directory, binds the socket, and starts each module after its dependencies.
-    pub(super) async fn start(self, runtime: Arc<dyn Runtime>) -> Result<NetworkParts, Error> {
+    pub(super) async fn start(mut self, runtime: Arc<dyn Runtime>) -> Result<NetworkParts, Error> {
         let mut config = self.validate()?;
+        let scope = self.scope(&*runtime);
+        if scope == Scope::Protected {
+            self.protect(&config.bootstrap)?;
+        }
         let tasks = Tasks::new(runtime.clone());
         let state = self.open_state(&tasks, &mut config).await?;
         let secrets = self.derive_secrets();
@@ -104,6 +110,7 @@ impl NetworkBuilder {
             incarnation,
             wire_version: self.wire_version,
             secrets,
+            scope,
         };
         let (relay_requests, relay_request_receiver) = mpsc::unbounded_channel();
         let heartbeat_interval = self
@@ -352,12 +359,19 @@ impl NetworkBuilder {
                 tuning: self.tuning,
             })
             .await?;
+        let is_protected = self.scope(runtime) == Scope::Protected;
+        // A custom backend may ignore the requested addresses.
+        if is_protected && let Err(error) = require_loopback("listen on", &endpoint.addresses()) {
+            endpoint.close(CloseCode::CANCELLED).await;
+            return Err(error);
+        }
         let presence = Presence {
             network: self.network,
             peer: secret_key.peer_id(),
             addresses: endpoint.addresses(),
             advertised: self.advertised.clone(),
             uses_all_interfaces: self.addresses.iter().all(|it| it.ip().is_unspecified()),
+            is_protected,
         };
         let lacks_address = |peer: &BootstrapPeer| !peer.has_address();
         let uses_mdns = config.auto_bootstrap

@@ -162,6 +162,8 @@ impl StoredIdentity {
         let owner = self.secret_key().peer_id();
         let detail = match key.map(SecretKey::peer_id) {
             _ if stored != *network => {
+                // A whole id admits its reader to a network without a secret.
+                let [stored, network] = [stored, *network].map(|id| id.short());
                 format!("it belongs to network {stored}, but this node is in network {network}")
             }
             Some(peer) if peer != owner => {
