@@ -22,6 +22,7 @@ use super::LogStats;
 use super::error::LogError;
 use super::machine::Message;
 use super::member::{LogAccess, catch_up, join, offset};
+use super::message_types::MessageType;
 use super::outputs::OutputConsumerBuilder;
 use super::service::LogQuery;
 use crate::Network;
@@ -39,8 +40,10 @@ use crate::runtime::BoxFuture;
 /// A [client](CollectionBuilder::client) has the type `Log<T, Gateway>`, and dereferences to its
 /// [`Gateway`]. It stores nothing, and otherwise has the same methods and guarantees as a member.
 ///
-/// Members store the bytes that the producer has encoded, and never decode them. `T` may therefore
-/// differ between nodes, and only readers need a type that can decode the messages.
+/// Members store the bytes that the producer has encoded, so `T` may differ between nodes. The
+/// gateway of a client rejects a message that its own `T` cannot decode, so upgrade the members
+/// before a client appends a new variant. A member with [`AnyMessage`](super::AnyMessage) accepts
+/// every message.
 ///
 /// # Examples
 /// ```no_run
@@ -60,7 +63,7 @@ pub struct Log<T, A = GroupAdmin> {
     message: PhantomData<fn(T) -> T>,
 }
 
-impl<T: 'static> Replicated for Log<T> {
+impl<T: DeserializeOwned + 'static> Replicated for Log<T> {
     type Writer = Self;
     type Client = Log<T, Gateway>;
     type Options = Retention;
@@ -74,7 +77,8 @@ impl<T: 'static> Replicated for Log<T> {
             let config = builder.config;
             let retention = builder.options;
             let group = config.group(network.groups(), LOG_KIND, builder.name)?;
-            let joined = join(network.groups(), group, &config, retention).await?;
+            let message_type = Some(MessageType::of::<T>());
+            let joined = join(network.groups(), group, &config, retention, message_type).await?;
             if is_online {
                 catch_up(&joined.group, retention).await?;
             }
@@ -250,8 +254,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// many appends concurrently or use [`append_many`](Self::append_many).
     ///
     /// # Errors
-    /// [`LogError::Command`] if the message cannot be encoded and decoded again, if it exceeds
-    /// 8,191 KiB, if a voter lacks this node's
+    /// [`LogError::Command`] if the message cannot be encoded and decoded again, if the gateway of
+    /// a client cannot decode it, if it exceeds 8,191 KiB, if a voter lacks this node's
     /// [version](crate::collections::CollectionConfig::with_version), or if no quorum commits the
     /// message in time. Unless the error
     /// [is a rejection](crate::groups::CommandError::may_have_applied), the message may be in the

@@ -1,7 +1,8 @@
 //! The replicated state of a log, and the encoding of its commands.
 //!
-//! Members store each message as the bytes of its producer, and never decode it. A member with
-//! another message type therefore neither stops at a message nor erases its unknown fields.
+//! Members store each message as the bytes of its producer, and apply it without decoding it. A
+//! member with another message type therefore neither stops at a message nor erases its unknown
+//! fields.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -22,6 +23,7 @@ use smalti_consensus::application::{
 };
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
+use super::message_types::MessageTypes;
 use super::workers::WorkersSlot;
 use crate::collections::LOG_KIND;
 use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
@@ -150,6 +152,8 @@ pub(super) struct LogShared {
     pub(super) changed: watch::Sender<()>,
     /// Whether the task that maintains the consumer groups has started.
     pub(super) is_maintained: AtomicBool,
+    /// The types against which the member checks the messages of its clients.
+    pub(super) message_types: MessageTypes,
 }
 
 impl Default for LogShared {
@@ -160,6 +164,7 @@ impl Default for LogShared {
             workers: Arc::default(),
             changed: watch::Sender::new(()),
             is_maintained: AtomicBool::new(false),
+            message_types: MessageTypes::default(),
         }
     }
 }

@@ -16,6 +16,7 @@ use super::error::LogError;
 use super::fetch::FetchError;
 use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
 use super::maintenance;
+use super::message_types::MessageType;
 use super::service::{LogQuery, LogService};
 use super::workers::WorkersSlot;
 use crate::Network;
@@ -65,12 +66,13 @@ pub(crate) fn replica(groups: &Groups, config: &CollectionConfig) -> LocalReplic
     }
 }
 
-/// Joins the `group` of a log, without waiting for other members.
+/// Joins the `group` of a log, without waiting for other members. A host has no `message_type`.
 pub(crate) async fn join(
     groups: &Groups,
     group: GroupBuilder<NoOp>,
     config: &CollectionConfig,
     retention: Retention,
+    message_type: Option<MessageType>,
 ) -> Result<JoinedLog, Error> {
     let replica = replica(groups, config);
     let group = group.with_retention(retention).join_with(replica).await?;
@@ -82,6 +84,10 @@ pub(crate) async fn join(
         store: group.event_store().clone(),
     };
     log.shared.group.get_or_init(|| group.id());
+    // This precedes the service, so that no message of a client passes unchecked.
+    if let Some(message_type) = message_type {
+        log.shared.message_types.add(message_type);
+    }
     groups.attach(group.id(), Arc::new(log.clone()));
     if !log.shared.is_maintained.swap(true, Ordering::Relaxed) {
         let maintenance =

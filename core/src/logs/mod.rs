@@ -47,6 +47,7 @@ mod handle;
 mod machine;
 mod maintenance;
 mod member;
+mod message_types;
 mod outputs;
 mod service;
 mod workers;
@@ -57,6 +58,7 @@ pub use delivery::LogDelivery;
 pub use error::LogError;
 pub use handle::Log;
 pub(crate) use member::{join, replica};
+pub use message_types::AnyMessage;
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{
     Appended, ConsumerStatus, DeadLetter, LogRefusal, LogStats, MessageKey,

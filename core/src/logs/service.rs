@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::wire::{self, bounded_list};
-use smalti_collections::log::{BATCH_MAX, Claimant, LogChore, QUEUES_MAX, Queue, QueueName};
+use smalti_collections::log::{
+    BATCH_MAX, Claimant, LogChore, QUEUES_MAX, Queue, QueueName, split_key,
+};
 use smalti_consensus::application::VersionLimit;
 
 use super::admin::ExportedLog;
 use super::fetch::{FetchError, MessageFetcher};
+use super::machine::LogOperation;
 use super::maintenance::{CHORE_PAUSE, run_chore};
 use crate::groups::{
     ClientService, CommandRefusal, CommandSender, Condition, Groups, ReadContext, ServiceError,
@@ -83,9 +87,27 @@ pub(super) struct LogService {
 }
 
 impl ClientService for LogService {
-    /// Members never decode a message, and refuse a malformed command without an effect.
-    fn check(&self, _: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
-        Ok(())
+    /// Safety: a committed message cannot be removed, and every consumer with the member's type
+    /// would stop before a message that this type cannot decode.
+    fn check(&self, mut command: &[u8], _: VersionLimit) -> Result<(), CommandRefusal> {
+        // Members refuse a malformed command without an effect.
+        let is_append = matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }));
+        if !is_append || mutant!(UndecodableMessageAppended) {
+            return Ok(());
+        }
+        let (_, message) = split_key(command);
+        // The cause is last, because the client receives only the start of a long reason.
+        self.log
+            .shared
+            .message_types
+            .check(message)
+            .map_err(|cause| {
+                CommandRefusal::Invalid(format!(
+                    "the log has another message type on the gateway; use the type of the members, \
+                 upgrade the members before a client appends a new variant, or open the log on \
+                 them as `Log<AnyMessage>`, which accepts every message ({cause})"
+                ))
+            })
     }
 
     fn read<'a>(

@@ -100,6 +100,9 @@ impl Network {
     /// The behaviour is that of [`host`](Self::host). The logs may have any message type. A log
     /// that this node creates has the limits of `retention`, unless its builder sets others.
     ///
+    /// Until the node opens a hosted log with a type, it cannot check the messages of that log's
+    /// clients, and accepts all of them.
+    ///
     /// # Errors
     /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
     /// although the node has no data directory. Fails with
@@ -552,7 +555,7 @@ impl GroupHost {
         match self.contents {
             HostedType::Collection(collection) => collection.host(id, group, config).await,
             HostedType::Log(retention) => {
-                let joined = crate::logs::join(&self.groups, group, config, retention);
+                let joined = crate::logs::join(&self.groups, group, config, retention, None);
                 joined.await.map(drop)
             }
         }

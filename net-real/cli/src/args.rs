@@ -217,8 +217,8 @@ pub(crate) enum Command {
     },
     /// Append a message to a log, and print its offset
     ///
-    /// Members do not know the type of a log's messages, so they cannot check the message. A
-    /// consumer stops at a message that it cannot decode.
+    /// A member rejects a message that its type cannot decode. A member that only hosts the log has
+    /// no type and accepts every message, even one at which the consumers stop.
     ///
     /// Example: smalti append log:orders '{"item":"bread"}' -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]

@@ -16,7 +16,7 @@ use smalti_consensus::clients::{
     ClientId, ClientMessage, ClientOpening, ClientStream, ClientTraffic, GatewayHealth,
     GatewayMessage, GatewayRefusal, LinkNumber, RESULT_STREAMS, ResultParts, StreamBacklog,
 };
-use smalti_consensus::entries::Batch;
+use smalti_consensus::entries::{Batch, SessionId};
 use smalti_consensus::ids::Sequence;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +41,9 @@ const QUEUED_KIB_MAX: usize = 1_024;
 
 /// The maximum number of messages from each source in one turn.
 const MESSAGES_PER_TURN_MAX: usize = 1_024;
+
+/// The maximum number of invalid commands that are reported for one batch.
+const INVALID_REPORTS_MAX: usize = 4_096;
 
 /// The delay after which a linearizable read is repeated if the member has too many.
 const BUSY_DELAY: Duration = Duration::from_millis(20);
@@ -122,6 +125,18 @@ pub(super) struct GatewayStream {
     paths: Arc<ResultPaths>,
     results: ResultInbox,
     watches: Option<Box<dyn ClientWatches>>,
+    /// The highest command that has been reported as invalid.
+    last_invalid: Option<CommandNumber>,
+    /// Whether reports of invalid commands are unsent. No command is read meanwhile, because the
+    /// reports can be much larger than their commands.
+    is_reporting_invalid: bool,
+}
+
+/// Identifies a command of a client.
+#[derive(Clone, Copy)]
+struct CommandNumber {
+    session: SessionId,
+    sequence: Sequence,
 }
 
 impl GatewayStream {
@@ -165,6 +180,8 @@ impl GatewayStream {
             paths,
             results,
             watches: None,
+            last_invalid: None,
+            is_reporting_invalid: false,
         }
     }
 
@@ -203,7 +220,8 @@ impl GatewayStream {
             let incomplete = commands.receiver.buffered() + reads.receiver.buffered();
             charge(unsent + incomplete + self.machine.cost());
             let has_room = self.machine.has_room(unsent_results);
-            let accepts = self.machine.accepts_commands();
+            self.is_reporting_invalid &= unsent_reports > 0;
+            let accepts = self.machine.accepts_commands() && !self.is_reporting_invalid;
             let short = &mut self.results.short;
             let mut watches = self.watches.as_mut();
             let len_max = self.machine.answer_len_max();
@@ -309,6 +327,9 @@ impl GatewayStream {
             received.map_err(|it| receiver.violation(LinkError::Violation(it.to_owned())))?;
             if let Some(refusal) = self.handle(message).await {
                 return Ok(Some(refusal));
+            }
+            if self.is_reporting_invalid && traffic == ClientTraffic::Commands {
+                break;
             }
         }
         Ok(None)
@@ -468,12 +489,10 @@ impl GatewayStream {
                     .for_each(|watches| watches.remove(*id));
                 return None;
             }
-            ClientMessage::Submit(batch) => match self.find_refused(batch) {
+            ClientMessage::Submit(batch) => match self.first_refused(batch) {
                 Some((_, CommandRefusal::Lossy)) => return Some(GatewayRefusal::Lossy),
                 Some((sequence, CommandRefusal::Invalid(reason))) => {
-                    let invalid = GatewayMessage::Invalid(batch.session, sequence, reason.into());
-                    self.machine
-                        .push_report(self.member.tasks.runtime().now(), invalid);
+                    self.report_invalid(batch, sequence, reason);
                     return None;
                 }
                 None => {
@@ -497,23 +516,64 @@ impl GatewayStream {
         end
     }
 
+    /// Returns the commands of `batch` that must not be forwarded, starting at `from`.
+    ///
     /// Safety: a member stops at a key or a command that it cannot decode. A member with the wrong
     /// types stops before it writes, because it cannot read the log, but a client never reads it.
-    fn find_refused(&self, batch: &Batch) -> Option<(Sequence, CommandRefusal)> {
-        if !self.may_write || mutant!(self.groups.default_config(), InvalidCommandForwarded) {
-            return None;
-        }
+    fn refused(
+        &self,
+        batch: &Batch,
+        from: Sequence,
+    ) -> impl Iterator<Item = (Sequence, CommandRefusal)> {
+        let config = self.groups.default_config();
+        let is_checked = self.may_write && !mutant!(config, InvalidCommandForwarded);
         let versions = *self.member.version_limit.lock().ignore_poison();
-        let mut commands = batch.commands.iter().zip(0..);
-        commands.find_map(|(command, offset)| {
-            let refusal = self.service.check(command?, versions).err()?;
-            if matches!(refusal, CommandRefusal::Lossy)
-                && mutant!(self.groups.default_config(), LossyCommandForwarded)
-            {
+        let commands = batch
+            .commands
+            .iter()
+            .zip(0..)
+            .take_while(move |_| is_checked);
+        commands.filter_map(move |(command, offset)| {
+            let sequence = Sequence(batch.first.0.saturating_add(offset));
+            let command = command.filter(|_| sequence >= from)?;
+            let refusal = self.service.check(command, versions).err()?;
+            if matches!(refusal, CommandRefusal::Lossy) && mutant!(config, LossyCommandForwarded) {
                 return None;
             }
-            Some((Sequence(batch.first.0.saturating_add(offset)), refusal))
+            Some((sequence, refusal))
         })
+    }
+
+    fn first_refused(&self, batch: &Batch) -> Option<(Sequence, CommandRefusal)> {
+        self.refused(batch, batch.first).next()
+    }
+
+    /// Reports the `first` invalid command of a batch, and the later ones that the client does not
+    /// know yet.
+    ///
+    /// The client resends the batch without the reported commands. If each of them took a round
+    /// trip, the valid commands behind them could time out.
+    fn report_invalid(&mut self, batch: &Batch, first: Sequence, reason: String) {
+        let session = batch.session;
+        let known = self.last_invalid.filter(|it| it.session == session);
+        let mut last = known.map_or(first, |it| it.sequence.max(first));
+        let later = self.refused(batch, Sequence(last.0.saturating_add(1)));
+        let later = later.filter_map(|(sequence, refusal)| match refusal {
+            CommandRefusal::Invalid(reason) => Some((sequence, reason)),
+            CommandRefusal::Lossy => None,
+        });
+        let invalid = std::iter::once((first, reason)).chain(later);
+        let now = self.member.tasks.runtime().now();
+        for (sequence, reason) in Vec::from_iter(invalid.take(INVALID_REPORTS_MAX)) {
+            last = last.max(sequence);
+            let report = GatewayMessage::Invalid(session, sequence, reason.into());
+            self.machine.push_report(now, report);
+        }
+        self.last_invalid = Some(CommandNumber {
+            session,
+            sequence: last,
+        });
+        self.is_reporting_invalid = true;
     }
 
     /// Answers a read immediately if possible, and otherwise starts a task for it.

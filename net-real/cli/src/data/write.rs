@@ -1,10 +1,11 @@
 //! `smalti put`, `smalti remove`, `smalti revoke` and `smalti append`.
 
 use clap::Args;
+use serde_json::Value;
 use smalti::Consistency;
 use smalti::collections::WriteError;
 use smalti::groups::{CommandError, Gateway};
-use smalti::logs::{Appended, LogError};
+use smalti::logs::{Appended, Log, LogError};
 use smalti_core::internal::raw::{CollectionKind, RawClient};
 
 use super::element::{RangeArguments, candidates, find_key, parse};
@@ -177,6 +178,25 @@ pub(crate) async fn revoke(
     .await
 }
 
+async fn append_value(
+    log: &Log<Value, Gateway>,
+    id: Option<&str>,
+    message: Value,
+) -> Result<Appended, LogError> {
+    match id {
+        Some(id) => log.append_with_id(id, message).await,
+        None => log.append(message).await.map(Appended::New),
+    }
+}
+
+/// Returns whether the gateway has rejected a message because it cannot decode it.
+const fn is_mistyped_message(result: &Result<Appended, LogError>) -> bool {
+    matches!(
+        result,
+        Err(LogError::Command(CommandError::Unencodable { .. }))
+    )
+}
+
 /// Appends one message to a log.
 pub(crate) async fn append(
     name: &str,
@@ -188,10 +208,16 @@ pub(crate) async fn append(
     run(name, arguments, async |observer, gateway| {
         let log = super::log::open(observer, name, &gateway)?;
         let log = key.map_or_else(|| log.clone(), |key| log.with_key(key));
-        let appended = match &id {
-            Some(id) => log.append_with_id(id, parse(&message)).await,
-            None => log.append(parse(&message)).await.map(Appended::New),
-        };
+        let json = parse(&message);
+        let is_string = json.is_string();
+        let mut appended = append_value(&log, id.as_deref(), json).await;
+        // The message may have been meant as a string. If it was not, the first error is reported.
+        if !is_string && is_mistyped_message(&appended) {
+            let as_string = append_value(&log, id.as_deref(), message.into()).await;
+            if !is_mistyped_message(&as_string) {
+                appended = as_string;
+            }
+        }
         match appended {
             Ok(appended) => {
                 let is_duplicate = id.map(|_| matches!(appended, Appended::Duplicate(_)));

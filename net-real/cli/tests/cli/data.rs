@@ -257,7 +257,19 @@ async fn append_prints_the_offset() {
     let first = printed(&node, r#"append log:sales {"cents":5}"#).await;
     assert_eq!(first, json!({"offset": 0}));
     assert!(log.read(0).await.unwrap() == price(5));
-    // The members never decode messages, so a message of another type does not affect them.
+    for message in ["refund", "7 --message-id 7", "refund --message-key alice"] {
+        fails(
+            &node,
+            &format!("append log:sales {message}"),
+            "Log<AnyMessage>",
+        )
+        .await;
+    }
+    // A member accepts the messages of each type with which its node has opened the log.
+    let texts = Log::<String>::builder(&node, "sales")
+        .writer()
+        .await
+        .unwrap();
     let second = printed(&node, "append log:sales refund --message-key alice").await;
     assert_eq!(second, json!({"offset": 1}));
     let read = printed(&node, "log read sales --from 1").await;
@@ -276,6 +288,11 @@ async fn append_prints_the_offset() {
         let read = printed(&node, &format!("log read sales {filter}")).await;
         assert_eq!(read, json!({"offset": 1, "value": "refund"}));
     }
+    assert_eq!(
+        printed(&node, "append log:sales 7").await,
+        json!({"offset": 4})
+    );
+    assert_eq!(texts.read(4).await.unwrap(), "7");
     node.shutdown().await;
 }
 
