@@ -17,7 +17,7 @@
 //!
 //! | Variable | Value |
 //! | --- | --- |
-//! | `SMALTI_NETWORK` (required) | the name of the network |
+//! | `SMALTI_NETWORK` (required) | the name of the network, or its generated id |
 //! | `SMALTI_NAME` | the name of the node |
 //! | `SMALTI_ZONE` | the zone of the node, or an empty string if it has none |
 //! | `SMALTI_NETWORK_SECRET`, `SMALTI_ACCEPTED_SECRET`, `SMALTI_NODE_KEY` | a secret |

@@ -103,10 +103,10 @@
 //! - **Connections are encrypted and authenticated** with TLS 1.3. A node's [`PeerId`] is its
 //!   public key.
 //!
-//! A network without a [secret](NetworkBuilder::with_network_secret) is open to any host that knows
-//! or guesses its name. Smalti tolerates crashes, partitions and malformed messages, but it trusts
-//! its members and is not Byzantine fault tolerant. Every member of a group holds the whole
-//! replicated state in memory.
+//! A named network without a [secret](NetworkBuilder::with_network_secret) [stays on its
+//! machine](NetworkBuilder::with_open_network). Smalti tolerates crashes, partitions and malformed
+//! messages, but it trusts its members and is not Byzantine fault tolerant. Every member of a group
+//! holds the whole replicated state in memory.
 //!
 //! # Cargo features
 //!
