@@ -64,6 +64,10 @@ impl Spawner for InMemory {
     fn blocking(&self, name: &'static str, work: BlockingWork) {
         self.system.blocking(name, work);
     }
+
+    fn may_block(&self) -> bool {
+        self.system.may_block()
+    }
 }
 
 #[tokio::main]
@@ -72,6 +76,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let start = |builder: NetworkBuilder| {
         let system = QuicRuntime::on(tokio::runtime::Handle::current());
         let switch = switch.clone();
+        // The addresses of the switch are not loopback addresses, but no other host can reach them.
+        let builder = builder.with_open_network();
         builder.build_on(Arc::new(InMemory { switch, system }))
     };
     let a = start(Network::builder("memory").no_auto_bootstrap()).await?;

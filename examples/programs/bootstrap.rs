@@ -17,18 +17,25 @@ use clap::{ArgAction, Parser};
 use smalti::backend::QuicRuntime;
 use smalti::discovery::{BootstrapPeer, Config};
 use smalti::network::RelayMode;
-use smalti::{Network, standalone};
+use smalti::{Network, NetworkId, standalone};
 use tracing_subscriber::filter::LevelFilter;
 
 /// Run a bootstrap node until Ctrl-C or SIGTERM.
 ///
 /// Prints the node's id and addresses, which other nodes pass to --peers. With --node-key or
-/// --data-dir, the id is stable across restarts.
+/// --data-dir, the id is stable across restarts. Without --network-secret, any host that knows the
+/// network id can join.
 #[derive(Parser)]
 #[command(name = "bootstrap", version)]
 struct Options {
     /// The network id: 64 hexadecimal digits, or any other string.
-    #[arg(long, short, env = "SMALTI_BOOTSTRAP_NETWORK_ID", value_name = "ID")]
+    #[arg(
+        long,
+        short,
+        env = "SMALTI_BOOTSTRAP_NETWORK_ID",
+        hide_env_values = true
+    )]
+    #[arg(value_name = "ID")]
     network_id: String,
     /// The secret that all nodes of the network share. Generate it with `smalti secret`.
     ///
@@ -140,7 +147,8 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     let discovery = Config::builder()
         .with_bootstrap(options.peers)
         .with_tags(options.tags);
-    let mut builder = Network::builder(options.network_id.as_str())
+    let network_id = NetworkId::from(options.network_id);
+    let mut builder = Network::builder(network_id)
         .with_addresses(options.listen)
         .with_discovery(discovery);
     builder = if options.no_relay {
@@ -148,11 +156,17 @@ async fn run(options: Options) -> Result<(), Box<dyn Error>> {
     } else {
         builder.with_relaying()
     };
+    // A bootstrap node exists for other machines, so it is open unless it has a secret.
+    if options.open_network || options.network_secret.is_none() {
+        builder = builder.with_open_network();
+    }
     if let Some(secret) = options.network_secret {
         builder = builder.with_network_secret(secret);
-    }
-    if options.open_network {
-        builder = builder.with_open_network();
+    } else if !options.open_network && !network_id.is_generated() {
+        tracing::warn!(
+            "any host that guesses the network's name can join; set --network-secret, or confirm \
+             with --open-network"
+        );
     }
     if let Some(key) = options.node_key.or(options.secret) {
         builder = builder.with_secret_key(key.as_str());

@@ -34,7 +34,7 @@ struct Options {
     /// The role of this process.
     #[arg(long, value_enum, default_value_t = Role::All)]
     role: Role,
-    /// The name of the network.
+    /// The name of the network. To span machines, pass an id from `smalti secret` instead.
     #[arg(long, default_value = "orderbook")]
     network: String,
     /// The address to listen on. Port 0 selects a free port.

@@ -47,6 +47,7 @@ async fn a_deeply_nested_datagram_is_dropped() {
     let dht_node = socket.local_addr().unwrap().to_string();
     let runtime = QuicRuntime::new().with_dht_nodes([dht_node]);
     let builder = Network::builder("nested").no_auto_bootstrap().with_dht();
+    let builder = builder.with_open_network();
     let builder = builder.with_addresses([([127, 0, 0, 1], 0).into()]);
     let node = builder.build_on(Arc::new(runtime)).await.unwrap();
     let attack = async {

@@ -94,12 +94,7 @@ fn a_node_may_be_used_and_dropped_outside_of_its_executor() {
     let socket = network.local().addresses()[0];
     std::thread::spawn(move || drop(clone)).join().unwrap();
     drop(network);
-    // The shutdown continues in the background until the socket is released.
-    executor.block_on(bounded(async {
-        while std::net::UdpSocket::bind(socket).is_err() {
-            tokio::task::yield_now().await;
-        }
-    }));
+    std::net::UdpSocket::bind(socket).expect("the drop should wait until the socket is released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

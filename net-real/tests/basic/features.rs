@@ -11,7 +11,8 @@ fn builder() -> NetworkBuilder {
 #[cfg(not(feature = "dht"))]
 #[tokio::test]
 async fn using_the_dht_fails_with_an_error_that_names_the_feature() {
-    let built = builder().no_auto_bootstrap().with_dht().build().await;
+    let builder = builder().with_open_network().no_auto_bootstrap();
+    let built = builder.with_dht().build().await;
     let error = built.unwrap_err().to_string();
     assert!(error.contains("enable the `dht` feature"), "{error}");
 }

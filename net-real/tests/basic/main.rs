@@ -21,10 +21,13 @@ mod mdns;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod nodes;
+#[cfg(all(target_os = "linux", feature = "mdns"))]
+mod protected;
 mod relays;
 mod router;
 mod secrets;
 mod services;
+mod shutdown;
 mod streams;
 #[cfg(feature = "tdx-software")]
 mod tdx;

@@ -6,8 +6,9 @@ use smalti::collections::Map;
 use crate::nodes::bounded;
 
 async fn node(network: &str) -> Network {
-    let builder = Network::builder(network).with_addresses([([127, 0, 0, 1], 0).into()]);
-    builder.build().await.expect("loopback has a free port")
+    Network::new(network)
+        .await
+        .expect("loopback has a free port")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,9 @@ use crate::router::{InboundPolicy, Nat};
 const PACE: Duration = Duration::from_millis(20);
 
 fn on_loopback() -> NetworkBuilder {
-    let builder = Network::builder("relays").no_auto_bootstrap();
+    let builder = Network::builder("relays")
+        .no_auto_bootstrap()
+        .with_open_network();
     builder.with_addresses([([127, 0, 0, 1], 0).into()])
 }
 

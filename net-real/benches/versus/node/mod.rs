@@ -38,7 +38,9 @@ fn network(address: SocketAddr, bootstrap: Option<&str>) -> Result<NetworkBuilde
     if let Some(peer) = bootstrap {
         discovery = discovery.with_bootstrap(peer.parse::<PeerAddr>()?);
     }
-    let builder = Network::builder(NAME).no_auto_bootstrap();
+    let builder = Network::builder(NAME)
+        .no_auto_bootstrap()
+        .with_open_network();
     Ok(builder.with_addresses([address]).with_discovery(discovery))
 }
 

@@ -163,8 +163,8 @@ async fn run<R>(
         .no_auto_bootstrap()
         .with_discovery(config);
     if arguments.common.network_secret().is_none() {
-        // Suppress the warning about a missing network secret. The nodes of the network already log
-        // it, and an observer cannot fix its cause.
+        // The nodes decide whether their network spans machines. An observer must reach them in
+        // either case, and it neither announces itself with mDNS nor acts as a relay.
         builder = builder.with_open_network();
     }
     if let Some(key) = key {
@@ -400,7 +400,7 @@ async fn join(
         reasons.push("pass --bootstrap or --dht".to_owned());
     }
     Err(Failure::NotJoined {
-        network: arguments.common.network.clone(),
+        network: network.network_id().label().to_string(),
         reasons,
     })
 }

@@ -339,7 +339,11 @@ impl Report {
             disk: answers.second.get(entry.id()).and_then(|it| it.disk),
         });
         let mut report = Self {
-            network: network.network_id().to_string(),
+            // A generated id admits its reader, and the dashboard has no authentication.
+            network: match network.network_id() {
+                id if id.is_generated() => id.short(),
+                id => id.to_string(),
+            },
             name: network.network_id().label(),
             settled,
             problems: Vec::new(),

@@ -9,6 +9,8 @@ use smalti::SecretKey;
 use crate::command::{LISTEN, Node, Scratch, smalti};
 
 const LONG: &str = "0123456789abcdef";
+pub(crate) const GENERATED_ID: &str =
+    "5d1c0e7a9b3f4862c7d05e91a4b8f3267e0c9d5a1b4f8e3276c0d9a5e1b7f483";
 const NODE: &[&str] = &["node", "-n", "x", LISTEN[0], LISTEN[1]];
 const GROUP: &[&str] = &["group", "transfer", "g", "-n", "x", "-b", "127.0.0.1:9"];
 
@@ -139,14 +141,12 @@ fn warnings(listen: &str, options: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_node_warns_once_about_a_missing_or_short_secret() {
+fn a_node_warns_once_about_a_short_secret() {
     let all = "0.0.0.0:0";
     let loopback = LISTEN[1];
     let short = &LONG[1..];
     let rotation = ["--network-secret", LONG, "--accepted-secret", short];
-    let cases: [(&str, &[&str], Option<&str>); 8] = [
-        (all, &[], Some("has no secret")),
-        (all, &["--node-key", LONG], Some("has no secret")),
+    let cases: [(&str, &[&str], Option<&str>); 6] = [
         (all, &["--open-network"], None),
         (all, &["--network-secret", LONG], None),
         (all, &["--network-secret", short], Some("secret is short")),
@@ -162,4 +162,36 @@ fn a_node_warns_once_about_a_missing_or_short_secret() {
         };
         assert!(is_expected, "{listen} {options:?}: {logged:?}");
     }
+}
+
+#[test]
+fn a_node_of_a_named_network_stays_on_its_machine() {
+    let node = Node::start(&["-n", "protected"]);
+    assert!(node.line.contains("@127.0.0.1:"), "{}", node.line);
+    for options in [&["--listen", "0.0.0.0:0"][..], &["--relay"]] {
+        let mut command = smalti(&["node", "-n", "protected"]);
+        assert_rejected(command.args(options), "SMALTI_OPEN_NETWORK");
+    }
+}
+
+#[test]
+fn no_command_prints_a_generated_network_id() {
+    let scratch = Scratch::new("generated-id");
+    let directory = ["--data-dir", scratch.0.to_str().unwrap()];
+    let node = Node::start(&[&["-n", GENERATED_ID][..], &LISTEN, &directory].concat());
+    let run = |network: &str, arguments: &[&str]| {
+        let mut command = smalti(arguments);
+        command.args(LISTEN).env("SMALTI_NETWORK", network);
+        let output = format!("{:?}", command.output().unwrap());
+        assert!(!output.contains(&GENERATED_ID[10..]), "{output}");
+        output
+    };
+    let inspect = ["inspect", "-b", &node.line, "--json", "-vvv"];
+    assert!(run(GENERATED_ID, &inspect).contains(&GENERATED_ID[..10]));
+    run(GENERATED_ID, &["node", "--help"]);
+    let other = GENERATED_ID.replacen('5', "6", 1);
+    assert!(run(&other, &inspect).contains("cannot join the network"));
+    drop(node);
+    let error = run(&other, &["node", directory[0], directory[1]]);
+    assert!(error.contains("it belongs to network"), "{error}");
 }

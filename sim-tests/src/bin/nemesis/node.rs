@@ -65,6 +65,7 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
         let settings = Settings::new(options.changed);
         let mut builder = Network::builder("nemesis")
+            .with_open_network()
             .no_auto_bootstrap()
             .with_discovery(settings.discovery)
             .with_groups(settings.groups)

@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return std::future::pending().await;
     }
     let builder = Network::builder("ways").no_auto_bootstrap();
-    let builder = builder.with_addresses([options.listen]);
+    let builder = builder.with_open_network().with_addresses([options.listen]);
     let Some(relay) = options.relay else {
         let network = builder.with_relaying().build().await?;
         println!("{}", network.local().addr());

@@ -196,7 +196,9 @@ pub(crate) async fn run(
     repeat!(Names, |value| use_new_names(network, value).await);
     repeat!(Tenants, |value| use_tenant(network, &log, value).await);
     repeat!(Guests, |value| {
-        let guest = Network::builder("nemesis").no_auto_bootstrap();
+        let guest = Network::builder("nemesis")
+            .with_open_network()
+            .no_auto_bootstrap();
         let guest = guest.with_bootstrap(options.bootstrap.clone());
         let guest = guest.with_name(format!("guest-{value}")).build().await?;
         let result = timeout(VISIT_TIMEOUT, visit(&guest, value)).await;
