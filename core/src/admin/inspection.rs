@@ -55,6 +55,8 @@ pub(crate) enum Report {
     Registered(GroupId, Name),
     /// The name of a voter that has left the catalog.
     Voter(PeerId, Name),
+    /// Follows the report of a group that has [diverged](GroupReport::diverged_at) on the node.
+    Diverged(GroupId, Index),
     /// Sent once per node on the bootstrap list.
     BootstrapPeer(Option<PeerId>),
 }
@@ -217,6 +219,10 @@ pub struct GroupReport {
     pub log: Option<crate::logs::LogStats>,
     /// Whether the group requires [tickets](crate::tickets).
     pub requires_tickets: bool,
+    /// The index at which the node's replica has
+    /// [diverged](crate::groups::GroupStatus::diverged_at). It is sent as a separate report.
+    #[serde(skip)]
+    pub diverged_at: Option<Index>,
 }
 
 /// A group that exists in the network, returned by
@@ -265,6 +271,7 @@ impl GroupReport {
             log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| log.stats()),
             collection: CollectionKind::find(groups, metrics.group),
             unavailable: metrics.unavailable,
+            diverged_at: status.diverged_at,
             requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),
         }
     }
@@ -364,10 +371,12 @@ impl InspectionSources {
         for group in self.groups.metrics() {
             let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
             voters.extend(group.status.voters.iter().chain(unreachable).copied());
-            reports.push(Report::Group(Box::new(GroupReport::new(
-                group,
-                &self.groups,
-            ))));
+            let report = Box::new(GroupReport::new(group, &self.groups));
+            let diverged = report
+                .diverged_at
+                .map(|at| Report::Diverged(report.group, at));
+            reports.push(Report::Group(report));
+            reports.extend(diverged);
         }
         for stream in self.streams.metrics() {
             if let Some(retained) = stream.retained {
@@ -430,9 +439,11 @@ impl Inspection {
             Report::Group(report) => Some(&mut report.name),
             Report::Stream(report) => Some(&mut report.name),
             Report::Function(report) => Some(&mut report.name),
-            Report::Disk(_) | Report::Registrar | Report::BootstrapPeer(_) | Report::History(_) => {
-                None
-            }
+            Report::Disk(_)
+            | Report::Diverged(..)
+            | Report::Registrar
+            | Report::BootstrapPeer(_)
+            | Report::History(_) => None,
         };
         if let Some(name) = name {
             *name = truncate_name(name);
@@ -445,6 +456,11 @@ impl Inspection {
             Report::Registered(id, name) => drop(self.registered.insert(id, name)),
             Report::Group(_) if self.groups.len() == GROUP_REPORTS_MAX => {}
             Report::Group(report) => self.groups.push(*report),
+            Report::Diverged(id, index) => {
+                if let Some(report) = self.groups.last_mut().filter(|it| it.group == id) {
+                    report.diverged_at = Some(index);
+                }
+            }
             Report::Stream(report) => self.streams.push(*report),
             Report::Function(report) => self.functions.push(*report),
             Report::History(report) => self.histories.push(report),

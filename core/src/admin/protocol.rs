@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
-use smalti_base::wire::{Alpn, bounded_list};
+use smalti_base::wire::{Alpn, WireVersion, bounded_list};
 use smalti_consensus::keys::{GroupSession, MemberProof, OperatorProof, SessionKind};
 use smalti_discovery::GROUPS_MAX;
 use tokio::io::{AsyncReadExt, DuplexStream};
@@ -35,6 +35,13 @@ impl Protocol for AdminProtocol {
     // The largest message is the report of a log, whose consumer groups take up to 80 KiB.
     const MESSAGE_LEN_MAX: usize = 2 * PART_LEN;
     type Message = AdminMessage;
+
+    fn since(message: &AdminMessage) -> WireVersion {
+        match message {
+            AdminMessage::Report(Report::Diverged(..)) => WireVersion::V18,
+            _ => WireVersion::V17,
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

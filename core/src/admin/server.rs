@@ -96,7 +96,11 @@ impl AdminResponder {
             if let Report::Stream(stream) = &mut report {
                 stream.restrict_to(self.link.guard().wire_version());
             }
-            self.link.send(&AdminMessage::Report(report)).await?;
+            let message = AdminMessage::Report(report);
+            let (sender, _) = self.link.halves();
+            if sender.supports(&message) {
+                sender.send(&message).await?;
+            }
         }
         Ok(())
     }

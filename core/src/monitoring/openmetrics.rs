@@ -324,7 +324,7 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
 type GroupMetric<'a, T> = (&'static str, &'static str, fn(&'a GroupMetrics) -> T);
 
 fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> fmt::Result {
-    let gauges: [GroupMetric<u64>; 14] = [
+    let gauges: [GroupMetric<u64>; 15] = [
         (
             "group_leads",
             "1 if this node is the leader of the group.",
@@ -344,6 +344,11 @@ fn encode_groups(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -
             "group_conflict",
             "1 if this node knows of a conflict between generations that waits for an operator.",
             |it| it.status.conflict.is_some().into(),
+        ),
+        (
+            "group_diverged",
+            "1 if this node's state or events differ from a voter's, and no majority confirms them.",
+            |it| it.status.diverged_at.is_some().into(),
         ),
         (
             "group_damaged",

@@ -121,8 +121,8 @@ pub enum Stopped {
     #[error(
         "this node's events differ from those of the group, at or after offset {offset}; roll back \
          the version that changed the events, and gate new events on the version in \
-         `ApplyContext`; if this node then stops again while the others run, replace its data \
-         directory"
+         `ApplyContext`; sort each `Vec` of an event that is collected from a `HashMap` or \
+         `HashSet`; if this node then stops again while the others run, replace its data directory"
     )]
     EventsDiffer {
         /// The offset from which the events may differ.

@@ -1,5 +1,6 @@
 //! Compares the contents of encodings that may differ in order and in nil fields.
 
+use std::cell::Cell;
 use std::fmt;
 
 use bytes::BytesMut;
@@ -36,7 +37,7 @@ pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
 /// order of sequences. Returns `None` if `bytes` are not a value.
 #[must_use]
 pub fn state_fingerprint(bytes: &[u8]) -> Option<u64> {
-    bounded::decode(Walk::new(true), bytes).ok()
+    bounded::decode(Walk::new(Ordered::All), bytes).ok()
 }
 
 /// Returns a hash of an encoded event that ignores nil fields and the order of hash collections.
@@ -46,7 +47,15 @@ pub fn state_fingerprint(bytes: &[u8]) -> Option<u64> {
 /// equal on all platforms and in all releases.
 #[must_use]
 pub fn event_fingerprint(bytes: &[u8]) -> u64 {
-    bounded::decode(Walk::new(false), bytes).unwrap_or_else(|_| of_bytes(bytes))
+    bounded::decode(Walk::new(Ordered::None), bytes).unwrap_or_else(|_| of_bytes(bytes))
+}
+
+/// Returns a hash like [`event_fingerprint`] that includes the order of some sequences.
+/// `is_ordered` has one item for each sequence, in the order in which they start.
+pub(super) fn partly_ordered_fingerprint(bytes: &[u8], is_ordered: &[bool]) -> u64 {
+    let next = &Cell::new(0);
+    let walk = Walk::new(Ordered::Listed { is_ordered, next });
+    bounded::decode(walk, bytes).unwrap_or_else(|_| of_bytes(bytes))
 }
 
 /// Returns the sorted hashes of all parts of a value, each combined with the path to that part.
@@ -54,7 +63,7 @@ fn leaves(bytes: &[u8]) -> Option<Vec<u64>> {
     let mut leaves = Vec::new();
     let walk = Walk {
         leaves: Some(&mut leaves),
-        ..Walk::new(false)
+        ..Walk::new(Ordered::None)
     };
     bounded::decode(walk, bytes).ok()?;
     leaves.sort_unstable();
@@ -77,20 +86,52 @@ enum Leaf {
     Map = 8,
 }
 
+/// The sequences whose order is part of a hash.
+#[derive(Clone, Copy)]
+enum Ordered<'a> {
+    None,
+    All,
+    Listed {
+        is_ordered: &'a [bool],
+        /// The number of sequences that have started.
+        next: &'a Cell<usize>,
+    },
+}
+
+impl Ordered<'_> {
+    /// Returns whether the sequence that starts now is ordered.
+    fn includes_next(self) -> bool {
+        match self {
+            Self::None => false,
+            Self::All => true,
+            Self::Listed { is_ordered, next } => {
+                is_ordered.get(next.replace(next.get() + 1)) == Some(&true)
+            }
+        }
+    }
+
+    /// Returns the rule inside a key. The keys `(1, 2)` and `(2, 1)` must have different hashes.
+    const fn of_keys(self) -> Self {
+        match self {
+            Self::None | Self::All => Self::All,
+            Self::Listed { .. } => self,
+        }
+    }
+}
+
 /// Computes the hash of a value, and optionally lists its parts.
 struct Walk<'a> {
     /// The hash of the keys that lead to the current value.
     path: u64,
-    /// Whether the order of sequences matters.
-    is_ordered: bool,
+    ordered: Ordered<'a>,
     leaves: Option<&'a mut Vec<u64>>,
 }
 
-impl Walk<'_> {
-    const fn new(is_ordered: bool) -> Self {
+impl<'a> Walk<'a> {
+    const fn new(ordered: Ordered<'a>) -> Self {
         Self {
             path: 0,
-            is_ordered,
+            ordered,
             leaves: None,
         }
     }
@@ -98,7 +139,7 @@ impl Walk<'_> {
     fn child(&mut self, step: u64) -> Walk<'_> {
         Walk {
             path: combine(self.path, step),
-            is_ordered: self.is_ordered,
+            ordered: self.ordered,
             leaves: self.leaves.as_deref_mut(),
         }
     }
@@ -168,10 +209,11 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<u64, A::Error> {
+        let is_ordered = self.ordered.includes_next();
         let mut len = 0;
         let mut sum = 0_u64;
         while let Some(element) = elements.next_element_seed(self.child(NIL))? {
-            let index = if self.is_ordered { len } else { 0 };
+            let index = if is_ordered { len } else { 0 };
             sum = sum.wrapping_add(combine(index, element));
             len += 1;
         }
@@ -180,8 +222,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut entries: A) -> Result<u64, A::Error> {
         let mut sum = 0_u64;
-        // The keys `(1, 2)` and `(2, 1)` must have different hashes.
-        while let Some(key) = entries.next_key_seed(Walk::new(true))? {
+        while let Some(key) = entries.next_key_seed(Walk::new(self.ordered.of_keys()))? {
             let value = entries.next_value_seed(self.child(key))?;
             if value != NIL {
                 sum = sum.wrapping_add(combine(key, value));

@@ -11,6 +11,8 @@ mod error;
 pub mod hash;
 mod json;
 mod lossless;
+mod order;
+mod sequences;
 
 use std::io;
 use std::marker::PhantomData;
@@ -24,6 +26,7 @@ use self::checked::Checked;
 pub use self::error::{DecodeError, EncodeError, type_name};
 pub use self::json::{opaque_json, to_json};
 pub use self::lossless::{event_fingerprint, is_contained, is_lossless, state_fingerprint};
+pub use self::order::{SequenceOrder, encode_event};
 
 /// Appends the encoding of `value` to `out`, without checking that it can be decoded.
 ///

@@ -7,6 +7,7 @@ use smalti_base::time::{Duration, WallTime};
 use smalti_base::value;
 
 use super::effects::Effects;
+use crate::event_log::EVENT_LEN_MAX;
 use crate::ids::{Index, Term};
 
 /// The maximum number of timers of a group.
@@ -84,8 +85,10 @@ impl ApplyContext<'_> {
     /// the application. Use one type for all events of a group.
     ///
     /// A member stops if its events differ from those of the majority. The comparison ignores
-    /// fields that are `None`, and the order of maps and sequences. Emit a new event or field only
-    /// if [`highest_required_version`](Self::highest_required_version) permits it.
+    /// fields that are `None`. It includes the order of tuples, arrays, `Vec`s and slices, but not
+    /// that of maps, sets and other sequences, so sort a `Vec` that you collect from a `HashMap`.
+    /// Emit a new event or field only if
+    /// [`highest_required_version`](Self::highest_required_version) permits it.
     ///
     /// # Errors
     ///
@@ -107,7 +110,7 @@ impl ApplyContext<'_> {
     {
         self.effects.map_or(Ok(0), |effects| {
             effects.push(false, &mut |out| {
-                value::encode_readable(event, out).map(drop)
+                value::encode_event(event, out, EVENT_LEN_MAX)
             })
         })
     }
@@ -118,7 +121,7 @@ impl ApplyContext<'_> {
         self.effects.map_or(Ok(0), |effects| {
             effects.push(true, &mut |out| {
                 out.extend_from_slice(event);
-                Ok(())
+                Ok(value::SequenceOrder::default())
             })
         })
     }

@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use smalti_base::error::{Error, ErrorKind, invalid_input};
 use smalti_base::id::Digest;
 use smalti_base::time::{Duration, WallTime};
+use smalti_base::value::SequenceOrder;
 use smalti_base::{value, wire};
 
 use super::apply_context::{ApplyContext, TIMERS_MAX};
 use crate::entries::{EventLimits, Retention};
 use crate::event_log::{
-    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage,
+    BatchDigests, EVENT_LEN_MAX, EventBatch, EventDigest, EventEpoch, EventLineage, OrderDigest,
 };
 use crate::ids::{Index, LogTime, Term};
 
@@ -206,6 +207,9 @@ struct EffectsInner {
     /// Whether the current entry is the first in its [`CHECKPOINT_INTERVAL`].
     is_checkpoint_due: bool,
     checkpoints: VecDeque<(Index, EventCheckpoint)>,
+    order: OrderDigest,
+    /// The values of `order` at the recent checkpoints and snapshot points.
+    order_checkpoints: VecDeque<(Index, OrderDigest)>,
 }
 
 fn micros(duration: Duration) -> u64 {
@@ -213,6 +217,20 @@ fn micros(duration: Duration) -> u64 {
 }
 
 impl EffectsInner {
+    /// Returns the digest of the order, if it covers any sequence.
+    fn order(&self) -> Option<OrderDigest> {
+        Some(self.order).filter(|order| order.sequences > 0)
+    }
+
+    fn checkpoint_order(&mut self, index: Index) {
+        if let Some(order) = self.order() {
+            if self.order_checkpoints.len() == CHECKPOINTS_MAX {
+                self.order_checkpoints.pop_front();
+            }
+            self.order_checkpoints.push_back((index, order));
+        }
+    }
+
     /// Moves the buffered events into a batch.
     fn seal(&mut self) {
         if self.count == 0 {
@@ -338,6 +356,7 @@ impl Effects {
 
     pub(crate) fn from_state(state: EffectsState) -> Self {
         Self(RefCell::new(EffectsInner {
+            order: OrderDigest::starting_at(state.lineage.end()),
             state,
             ..EffectsInner::default()
         }))
@@ -385,6 +404,25 @@ impl Effects {
         }
         let checkpoint = EventCheckpoint::of(&inner.state);
         inner.checkpoints.push_back((index, checkpoint));
+        inner.checkpoint_order(index);
+    }
+
+    /// Completes the digest of the order at the snapshot point `index`, and starts the next one.
+    pub(crate) fn restart_order(&self, index: Index) {
+        let inner = &mut *self.0.borrow_mut();
+        inner.checkpoint_order(index);
+        inner.order = OrderDigest::starting_at(inner.state.lineage.end());
+    }
+
+    /// Returns the digest of the order after the last entry that could emit events.
+    pub(crate) fn last_order(&self) -> Option<(Index, OrderDigest)> {
+        let inner = self.0.borrow();
+        Some((inner.index, inner.order()?))
+    }
+
+    /// Returns the newest digests of the order since the last call.
+    pub(crate) fn take_order_checkpoints(&self) -> VecDeque<(Index, OrderDigest)> {
+        std::mem::take(&mut self.0.borrow_mut().order_checkpoints)
     }
 
     /// Returns the checkpoint of the last entry that could emit events, unless a snapshot includes
@@ -464,7 +502,7 @@ impl Effects {
     pub(crate) fn push(
         &self,
         is_opaque: bool,
-        encode: &mut dyn FnMut(&mut BytesMut) -> Result<(), value::EncodeError>,
+        encode: &mut dyn FnMut(&mut BytesMut) -> Result<SequenceOrder, value::EncodeError>,
     ) -> Result<u64, Error> {
         let inner = &mut *self.0.borrow_mut();
         if inner.buffer.len() >= BATCH_LEN || inner.is_opaque != is_opaque {
@@ -483,10 +521,9 @@ impl Effects {
                 "event of {len} bytes exceeds the maximum of {EVENT_LEN_MAX} bytes"
             ))
         });
-        if let Some(error) = encoded.err().or(too_large) {
-            inner.buffer.truncate(start);
-            return Err(error);
-        }
+        let order = encoded.and_then(|order| too_large.map_or(Ok(order), Err));
+        let order = order.inspect_err(|_| inner.buffer.truncate(start))?;
+        inner.order.extend(order);
         inner.buffer[start..start + 4].copy_from_slice(&(len as u32).to_le_bytes());
         inner.count += 1;
         let event = &inner.buffer[start + 4..];

@@ -15,6 +15,7 @@ pub use self::effects::{Effects, EventCheckpoint, emitted_events};
 pub(crate) use self::effects::{EffectsState, StoredEffects};
 pub use self::outputs::{Outputs, OutputsBuilder};
 pub use self::replicated_state::{
-    ChunkStream, FrozenState, ReplicatedState, StateRefusal, TestDecoder,
+    ChunkStream, Fingerprinter, FrozenState, ReplicatedState, StateDigest, StateRefusal,
+    TestDecoder,
 };
 pub use self::version_limit::{MemberVersion, VersionLimit};

@@ -119,7 +119,7 @@ pub trait ReplicatedState: Any + Send {
     /// Returns the state digests that were computed since the last call, each with the index of the
     /// last command that the state includes. Members compare them to detect divergence. By default,
     /// there are none.
-    fn take_digests(&self) -> Vec<(Index, Digest)> {
+    fn take_digests(&self) -> Vec<(Index, StateDigest)> {
         Vec::new()
     }
 
@@ -159,6 +159,16 @@ impl dyn ReplicatedState {
     }
 }
 
+/// A digest of a state, which members with the same encoding version compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateDigest {
+    /// The hash of a [canonical](ReplicatedState::is_canonical) encoding. A member stops if it
+    /// differs from that of a majority.
+    Exact(Digest),
+    /// A hash that ignores the order of all collections. A difference is only reported.
+    Fingerprint(u64),
+}
+
 /// The reason why a member cannot follow the other members of its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateRefusal {
@@ -186,6 +196,12 @@ pub trait FrozenState: Send + Sync {
     fn test_decoder(&self) -> Option<TestDecoder> {
         None
     }
+
+    /// Returns the function that computes the [fingerprint](StateDigest::Fingerprint) of the chunks,
+    /// once they have passed the [test](Self::test_decoder). By default, a state has none.
+    fn fingerprinter(&self) -> Option<Fingerprinter> {
+        None
+    }
 }
 
 impl dyn FrozenState + '_ {
@@ -198,6 +214,9 @@ impl dyn FrozenState + '_ {
 
 /// A function that decodes the chunks of a state, and drops the result.
 pub type TestDecoder = fn(&[Bytes]) -> Result<(), RestoreError>;
+
+/// A function that returns the fingerprint of the chunks of a state.
+pub type Fingerprinter = fn(&[Bytes]) -> u64;
 
 impl fmt::Debug for dyn FrozenState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -24,6 +24,7 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 
 pub(crate) use self::disk::DiskWriter;
 pub(crate) use self::jobs::JobPurpose;
@@ -279,6 +280,19 @@ impl Context {
         }
     }
 
+    /// Returns whether the wire version of `peer` includes `message`.
+    ///
+    /// Safety: an older peer would close the link, and with it the bonds of all its groups.
+    fn is_understood(&self, peer: &PeerId, message: &Message) -> bool {
+        let since = message.since();
+        since == WireVersion::default()
+            || self
+                .peers
+                .get(peer)
+                .is_some_and(|it| it.wire_version >= since)
+            || mutant!(self.config, NewMessageSentToOldPeer)
+    }
+
     fn incarnation_of(&self, peer: &PeerId) -> Option<Incarnation> {
         self.peers.get(peer)?.incarnation
     }
@@ -286,7 +300,9 @@ impl Context {
     /// Sends a message immediately to the current incarnation of `peer`, if that is known. Use this
     /// for a leader's appends and for messages that promise nothing.
     pub(crate) fn send(&mut self, peer: PeerId, message: Message) {
-        if let Some(to) = self.incarnation_of(&peer) {
+        if let Some(to) = self.incarnation_of(&peer)
+            && self.is_understood(&peer, &message)
+        {
             let envelope = self.envelope(Some(to), message);
             self.outputs.push_back(Output::Send(peer, envelope));
         }
@@ -295,7 +311,9 @@ impl Context {
     /// Sends a message once all previous writes are durable. Use this for promises, such as a vote,
     /// an acknowledgement or the member's generation.
     pub(crate) fn send_durably(&mut self, peer: PeerId, message: Message) {
-        if let Some(to) = self.incarnation_of(&peer) {
+        if let Some(to) = self.incarnation_of(&peer)
+            && self.is_understood(&peer, &message)
+        {
             let envelope = self.envelope(Some(to), message);
             self.disk.send_durably(peer, envelope, &mut self.outputs);
         }
@@ -310,8 +328,10 @@ impl Context {
 
     /// Sends a message to any incarnation of `peer`.
     pub(crate) fn send_unaddressed(&mut self, peer: PeerId, message: Message) {
-        let envelope = self.envelope(None, message);
-        self.outputs.push_back(Output::Send(peer, envelope));
+        if self.is_understood(&peer, &message) {
+            let envelope = self.envelope(None, message);
+            self.outputs.push_back(Output::Send(peer, envelope));
+        }
     }
 
     pub(crate) fn start_job(&mut self, purpose: JobPurpose, job: Job) {

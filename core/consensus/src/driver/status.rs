@@ -130,6 +130,9 @@ pub struct Status<'a> {
     /// The conflict between the member's generation and another one, if an operator must resolve
     /// it.
     pub conflict: Option<Conflict>,
+    /// The latest index at which a voter has another state or other events than this member, unless
+    /// a majority of the voters has agreed with this member since.
+    pub diverged_at: Option<Index>,
     /// The reason for the loss of quorum, if the member has detected one.
     pub quorum_loss: Option<&'a QuorumLoss>,
     /// The peers that have been missing at any time since the loss of quorum, and that the

@@ -28,4 +28,4 @@ pub(crate) use self::entry::SEQUENCE_MAX;
 pub use self::entry::{Batch, Entry, EventLimits, Payload, SessionId, SessionOwner};
 pub use self::genesis::Genesis;
 pub use self::retention::Retention;
-pub use self::rules::{Difference, RULES_RELEASE, Rules, SharedOptions};
+pub use self::rules::{Difference, INITIAL_RELEASE, RULES_RELEASE, Rules, SharedOptions};

@@ -15,8 +15,8 @@ use crate::config::{Config, Storage};
 /// its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Rules {
-    /// The version of the rules and entry types. A leader increments it once all members support
-    /// the next one.
+    /// The version of the rules and entry types. A leader raises it just before the first entry
+    /// that needs a later one, once all members support that release.
     pub release: u16,
     /// The signature of the state machine, which identifies the meaning of its commands.
     pub machine: UniqueId,
@@ -37,7 +37,12 @@ pub struct Rules {
 ///
 /// Increment it when the effect of an entry changes or an entry type is added. The old rules must
 /// remain implemented for logs that have not been upgraded.
-pub const RULES_RELEASE: u16 = 3;
+pub const RULES_RELEASE: u16 = 4;
+
+/// The release that a group uses until one of its entries needs a later one.
+///
+/// Smalti 0.1 cannot join or open a group of a later release, so such a group prevents a rollback.
+pub const INITIAL_RELEASE: u16 = 3;
 
 impl Rules {
     /// Returns why a node cannot follow these rules, given its state machine and the latest release

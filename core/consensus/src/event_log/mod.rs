@@ -11,7 +11,7 @@ mod ranges;
 mod store;
 
 pub use self::batch::{EVENT_LEN_MAX, EventBatch};
-pub use self::digest::{BatchDigests, EventDigest};
+pub use self::digest::{BatchDigests, EventDigest, EventMatch, OrderDigest};
 pub(crate) use self::lineage::EventHistory;
 pub use self::lineage::{EventEpoch, EventLineage, EventPosition, EventStart, PositionError};
 pub use self::ranges::EventRange;

@@ -84,6 +84,9 @@ pub struct EventsWritten {
     pub newest: Option<(EventRange, Option<Index>)>,
     /// The offset of an emitted event that differs from the stored one.
     pub difference: Option<u64>,
+    /// The offset after the last emitted event whose [order](super::EventMatch::OrderUnknown) could
+    /// not be compared with that of the stored one, or zero.
+    pub order_unknown_until: u64,
     /// The events that exceed the limits.
     pub excess: ExcessEvents,
 }

@@ -62,6 +62,8 @@ pub(crate) struct EventTracker {
     /// The offset from which the member emits events again. Until the replay is complete, such an
     /// offset may denote another event than it did in the earlier run.
     replayed_from: u64,
+    /// The highest [`EventsWritten::order_unknown_until`].
+    order_unknown_until: u64,
     emitted: Vec<EventBatch>,
     copied: Vec<EventBatch>,
     queued_len: usize,
@@ -192,6 +194,12 @@ impl EventTracker {
     /// Returns whether the emitted events may still differ from those of an earlier run.
     pub(crate) const fn is_replaying(&self) -> bool {
         self.replay.is_some()
+    }
+
+    /// Returns the offset from which the emitted events have the order that this member serves, or
+    /// `None` until a replay has shown that.
+    pub(crate) fn order_known_from(&self) -> Option<u64> {
+        (!self.is_replaying()).then_some(self.order_unknown_until)
     }
 
     /// Returns the status if it has changed since the last call.
@@ -466,6 +474,7 @@ impl EventTracker {
         let Some(write) = self.running.take() else {
             return;
         };
+        self.order_unknown_until = self.order_unknown_until.max(written.order_unknown_until);
         // Opening the store has synced its files.
         self.synced = write.synced.max(SyncPoint(1));
         // An offset of another generation could remove events that are within the limits.

@@ -202,7 +202,7 @@ impl GroupMachine {
         node.versions
             .update(&mut node.ctx, stage.raft(), stage.replica());
         if let Some(member) = stage.active_mut() {
-            member.compare_digests(&mut node.ctx)?;
+            member.compare_digests(node)?;
             self.initial_state.take_if(|_| member.has_current_log(node));
         }
         self.end_transfer();

@@ -81,6 +81,7 @@ impl GroupMachine {
             release: replica.rules().release,
             phase: replica.conflict_state().phase(),
             conflict: None,
+            diverged_at: None,
             quorum_loss: None,
             missing_peers: &NO_PEERS,
             first_retained: stage.log().first_retained(),

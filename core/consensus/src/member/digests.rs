@@ -6,10 +6,12 @@
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 
-use super::divergence::{DigestTable, Divergence};
-use crate::application::EventCheckpoint;
+use super::divergence::{DigestTable, Divergence, voter_peers};
+use super::event_order::OrderDigests;
+use crate::application::{EventCheckpoint, StateDigest};
 use crate::context::Context;
 use crate::driver::{Event, StopReason};
+use crate::events::EventTracker;
 use crate::ids::Index;
 use crate::messages::{Message, ReplicaDigest};
 use crate::raft::Raft;
@@ -19,21 +21,25 @@ use crate::replica::Replica;
 #[derive(Debug, Default)]
 pub(super) struct ReplicaDigests {
     state: DigestTable<Digest>,
+    fingerprints: DigestTable<u64>,
     events: DigestTable<EventCheckpoint>,
-}
-
-fn voter_peers(raft: &Raft) -> Vec<PeerId> {
-    let voters = raft.configuration().voters.iter();
-    voters.map(|voter| voter.peer).collect()
+    order: OrderDigests,
+    /// See [`Status::diverged_at`](crate::driver::Status::diverged_at).
+    diverged_at: Option<Index>,
 }
 
 impl ReplicaDigests {
+    pub(super) const fn diverged_at(&self) -> Option<Index> {
+        self.diverged_at
+    }
+
     /// Sends the new digests of `replica` to the peers, and compares them with theirs.
     pub(super) fn announce(
         &mut self,
         ctx: &mut Context,
         raft: &Raft,
         replica: &Replica,
+        events: &EventTracker,
     ) -> Result<(), StopReason> {
         if !replica.is_lent() {
             self.announce_state(ctx, raft, replica)?;
@@ -45,6 +51,12 @@ impl ReplicaDigests {
         {
             self.events.record_own(index, checkpoint);
             self.compare(ctx, raft)?;
+        }
+        self.order.collect(replica.effects());
+        if let Some(known_from) = events.order_known_from()
+            && self.order.exchange(ctx, raft, known_from)?
+        {
+            self.update_divergence(ctx, &voter_peers(raft));
         }
         Ok(())
     }
@@ -60,8 +72,17 @@ impl ReplicaDigests {
             return Ok(());
         }
         for (index, digest) in digests {
-            self.state.record_own(index, digest);
-            let digest = ReplicaDigest::State(replica.encoding_version(), digest);
+            let version = replica.encoding_version();
+            let digest = match digest {
+                StateDigest::Exact(digest) => {
+                    self.state.record_own(index, digest);
+                    ReplicaDigest::State(version, digest)
+                }
+                StateDigest::Fingerprint(fingerprint) => {
+                    self.fingerprints.record_own(index, fingerprint);
+                    ReplicaDigest::StateFingerprint(version, fingerprint)
+                }
+            };
             for peer in ctx.bonded_peers() {
                 ctx.send_unaddressed(peer, Message::StateDigest { index, digest });
             }
@@ -107,6 +128,7 @@ impl ReplicaDigests {
         if mutant!(ctx.config, EventDigestsNotExchanged) {
             return;
         }
+        self.order.connected(ctx, peer);
         // The peer may have restarted with another version, so its earlier digests are obsolete.
         let is_current = |other: &PeerId| *other != peer && ctx.peers.contains_key(other);
         self.events.retain_peers(is_current);
@@ -145,10 +167,21 @@ impl ReplicaDigests {
     ) -> Result<(), StopReason> {
         match digest {
             // Another version may encode an equal state differently.
-            ReplicaDigest::State(version, _) if version != replica.encoding_version() => {
+            ReplicaDigest::State(version, _) | ReplicaDigest::StateFingerprint(version, _)
+                if version != replica.encoding_version() =>
+            {
                 return Ok(());
             }
             ReplicaDigest::State(_, digest) => self.state.record_peer(sender, index, digest),
+            ReplicaDigest::StateFingerprint(..)
+                if mutant!(ctx.config, StateFingerprintsIgnored) => {}
+            ReplicaDigest::StateFingerprint(_, fingerprint) => {
+                self.fingerprints.record_peer(sender, index, fingerprint);
+            }
+            ReplicaDigest::EventOrder(digest) => {
+                self.order.receive(sender, index, digest);
+                return Ok(());
+            }
             ReplicaDigest::Events(checkpoint) => {
                 let is_first = !self.events.knows(&sender);
                 self.events.record_peer(sender, index, checkpoint);
@@ -156,6 +189,7 @@ impl ReplicaDigests {
                 // connected, or if this member has no events.
                 if is_first {
                     self.send_event_digest(ctx, sender);
+                    self.order.resend(sender);
                 }
             }
         }
@@ -181,6 +215,24 @@ impl ReplicaDigests {
             Some(Divergence::FromPeer(index, peer)) => ctx.event(Event::Diverged(peer, index)),
             None => {}
         }
+        // Every member that has ever connected would otherwise retain an entry.
+        self.fingerprints
+            .retain_peers(|peer| voters.contains(peer) || ctx.peers.contains_key(peer));
+        // Safety: nothing else shows that strong reads on two members return different results.
+        while let Some(Divergence::FromPeer(index, peer)) =
+            self.fingerprints.compare_with_peers(&voters)
+        {
+            ctx.event(Event::Diverged(peer, index));
+        }
+        self.update_divergence(ctx, &voters);
         Ok(())
+    }
+
+    fn update_divergence(&mut self, ctx: &Context, voters: &[PeerId]) {
+        let me = ctx.me().peer;
+        self.diverged_at = (self.state.disputed(me, voters))
+            .max(self.fingerprints.disputed(me, voters))
+            .max(self.events.disputed(me, voters))
+            .max(self.order.disputed(me, voters));
     }
 }

@@ -3,7 +3,9 @@
 //! A state machine that reads a clock, iterates over a hash map or runs on faulty memory can reach
 //! a different state on one member. Raft does not notice this. Members therefore hash their state
 //! at each snapshot point, which is the same log index on all of them, and exchange the digests. A
-//! member that differs from a majority of the voters stops.
+//! member whose canonical state differs from that of a majority of the voters stops. Other states
+//! have only a fingerprint, and a difference is only reported. A state can contain bytes whose
+//! encoding varies, such as the JSON of a hash map, and stopping a correct member would be worse.
 //!
 //! Members compare the running digests of their events in the same way, about once per second of
 //! the log clock. That comparison also detects a new version of the application that emits other
@@ -11,9 +13,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{Digest, PeerId};
 
+use crate::application::EventCheckpoint;
+use crate::event_log::OrderDigest;
 use crate::ids::Index;
+use crate::raft::Raft;
 
 /// The number of recent digests that are retained for each member.
 const DIGESTS_MAX: usize = 16;
@@ -25,6 +30,32 @@ pub(super) enum Divergence {
     FromMajority(Index),
     /// This voter has another state at this index, and no majority shows which one is correct.
     FromPeer(Index, PeerId),
+}
+
+/// A digest that members compare.
+pub(super) trait ComparedDigest: Copy + Eq {
+    /// Returns whether the two digests prove a difference. Unequal ones need not be comparable.
+    fn contradicts(&self, other: &Self) -> bool {
+        self != other
+    }
+}
+
+impl ComparedDigest for Digest {}
+impl ComparedDigest for EventCheckpoint {}
+impl ComparedDigest for u64 {}
+
+impl ComparedDigest for OrderDigest {
+    /// A member that has started from a snapshot between two snapshot points covers other events.
+    /// The number of sequences differs if a version of the application has changed their types.
+    fn contradicts(&self, other: &Self) -> bool {
+        self.first == other.first && self.sequences == other.sequences && self != other
+    }
+}
+
+/// Returns the nodes whose digests count.
+pub(super) fn voter_peers(raft: &Raft) -> Vec<PeerId> {
+    let voters = raft.configuration().voters.iter();
+    voters.map(|voter| voter.peer).collect()
 }
 
 /// The recent digests of all members of one generation.
@@ -46,7 +77,7 @@ impl<D> Default for DigestTable<D> {
     }
 }
 
-impl<D: Copy + Eq> DigestTable<D> {
+impl<D: ComparedDigest> DigestTable<D> {
     /// Records a digest of the local state.
     pub(super) fn record_own(&mut self, index: Index, digest: D) {
         insert_bounded(&mut self.own, index, digest);
@@ -59,23 +90,58 @@ impl<D: Copy + Eq> DigestTable<D> {
 
     /// Compares the local digests with those of `voters`, which includes this member if it votes.
     pub(super) fn compare(&mut self, voters: &[PeerId]) -> Option<Divergence> {
-        for (index, own) in self.own.iter().rev() {
-            let differing = || {
-                self.digests_at(*index, voters)
-                    .filter(|(_, theirs)| theirs != own)
-            };
-            // Only a majority identifies the faulty member. If a single differing peer were enough,
-            // one faulty member would stop all correct ones.
-            if differing().any(|(_, theirs)| self.has_majority(*index, theirs, voters)) {
-                return Some(Divergence::FromMajority(*index));
-            }
-            let unreported = differing().find(|(peer, _)| !self.reported.contains(peer));
-            if let Some((peer, _)) = unreported {
-                self.reported.insert(peer);
-                return Some(Divergence::FromPeer(*index, peer));
-            }
+        // Only a majority identifies the faulty member. If a single differing peer were enough, one
+        // faulty member would stop all correct ones.
+        let is_outvoted = |it: &Contradiction<D>| self.has_majority(it.index, it.theirs, voters);
+        let outvoted = self.contradictions(voters).find(is_outvoted);
+        match outvoted {
+            Some(it) => Some(Divergence::FromMajority(it.index)),
+            None => self.compare_with_peers(voters),
         }
-        None
+    }
+
+    /// Returns a voter that has another digest, and that has not been returned before.
+    pub(super) fn compare_with_peers(&mut self, voters: &[PeerId]) -> Option<Divergence> {
+        let is_new = |it: &Contradiction<D>| !self.reported.contains(&it.peer);
+        let Contradiction { index, peer, .. } = self.contradictions(voters).find(is_new)?;
+        self.reported.insert(peer);
+        Some(Divergence::FromPeer(index, peer))
+    }
+
+    /// Returns the latest index at which a voter contradicts the member `me`, unless a majority has
+    /// confirmed its digest at that index or a later one.
+    pub(super) fn disputed(&self, me: PeerId, voters: &[PeerId]) -> Option<Index> {
+        let index = self.contradictions(voters).next()?.index;
+        let own_vote = usize::from(voters.contains(&me));
+        let mut later = self.own.range(index..);
+        let is_confirmed = later
+            .any(|(index, own)| self.votes(*index, *own, voters) + own_vote > voters.len() / 2);
+        (!is_confirmed).then_some(index)
+    }
+
+    /// Returns the digests of `voters` that contradict the local ones, starting with the newest.
+    fn contradictions(&self, voters: &[PeerId]) -> impl Iterator<Item = Contradiction<D>> {
+        self.own.iter().rev().flat_map(move |(&index, own)| {
+            let digests = self.digests_at(index, voters);
+            let differing = digests.filter(move |(_, theirs)| own.contradicts(theirs));
+            differing.map(move |(peer, theirs)| Contradiction {
+                index,
+                peer,
+                theirs,
+            })
+        })
+    }
+
+    /// Returns the local digests after `index`.
+    pub(super) fn own_after(&self, index: Index) -> impl Iterator<Item = (Index, D)> {
+        self.own
+            .range(index.next()..)
+            .map(|(index, own)| (*index, *own))
+    }
+
+    /// Discards the local digests for which `is_retained` returns `false`.
+    pub(super) fn retain_own(&mut self, is_retained: impl Fn(&D) -> bool) {
+        self.own.retain(|_, own| is_retained(own));
     }
 
     /// Returns the latest local digest before `index` that a majority of `voters` has confirmed.
@@ -119,9 +185,21 @@ impl<D: Copy + Eq> DigestTable<D> {
     }
 
     fn has_majority(&self, index: Index, digest: D, voters: &[PeerId]) -> bool {
-        let digests = self.digests_at(index, voters);
-        digests.filter(|(_, theirs)| *theirs == digest).count() > voters.len() / 2
+        self.votes(index, digest, voters) > voters.len() / 2
     }
+
+    /// Returns the number of other voters that have `digest` at `index`.
+    fn votes(&self, index: Index, digest: D, voters: &[PeerId]) -> usize {
+        let digests = self.digests_at(index, voters);
+        digests.filter(|(_, theirs)| *theirs == digest).count()
+    }
+}
+
+/// A digest of a voter that contradicts the local one.
+struct Contradiction<D> {
+    index: Index,
+    peer: PeerId,
+    theirs: D,
 }
 
 fn insert_bounded<D>(digests: &mut BTreeMap<Index, D>, index: Index, digest: D) {
@@ -133,8 +211,6 @@ fn insert_bounded<D>(digests: &mut BTreeMap<Index, D>, index: Index, digest: D) 
 
 #[cfg(test)]
 mod tests {
-    use smalti_base::id::Digest;
-
     use super::*;
 
     fn peer(n: u8) -> PeerId {
@@ -187,13 +263,30 @@ mod tests {
     fn a_digest_is_confirmed_only_by_a_majority() {
         let mut digests = DigestTable::default();
         let voters = [0, 1, 2].map(peer);
-        for (index, states) in [(1, [1, 1, 1]), (2, [2, 2, 9]), (3, [3, 9, 9])] {
+        for (index, states) in [(1, [1_u64, 1, 1]), (2, [2, 2, 9]), (3, [3, 9, 9])] {
             digests.record_own(Index(index), states[0]);
             digests.record_peer(peer(1), Index(index), states[1]);
             digests.record_peer(peer(2), Index(index), states[2]);
         }
         assert_eq!(digests.confirmed_before(Index(3), &voters), Some(1));
         assert_eq!(digests.confirmed_before(Index(1), &voters), None);
+    }
+
+    #[test]
+    fn a_digest_is_disputed_until_a_majority_confirms_it_or_a_later_one() {
+        let mut digests = DigestTable::default();
+        let voters = [0, 1, 2].map(peer);
+        let disputed = |digests: &DigestTable<_>| digests.disputed(peer(0), &voters);
+        digests.record_own(Index(1), digest(1));
+        digests.record_peer(peer(3), Index(1), digest(9));
+        assert_eq!(disputed(&digests), None);
+        digests.record_peer(peer(1), Index(1), digest(9));
+        digests.record_own(Index(2), digest(2));
+        assert_eq!(disputed(&digests), Some(Index(1)));
+        digests.record_peer(peer(2), Index(2), digest(2));
+        assert_eq!(disputed(&digests), None);
+        // A member without a vote needs two voters.
+        assert_eq!(digests.disputed(peer(3), &voters), Some(Index(1)));
     }
 
     #[test]

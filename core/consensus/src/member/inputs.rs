@@ -11,7 +11,7 @@ use super::proposals::Proposal;
 use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::driver::StopReason;
-use crate::entries::{Batch, Payload, SessionOwner};
+use crate::entries::{Batch, INITIAL_RELEASE, Payload, SessionOwner};
 use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
 use crate::ids::{Generation, Index, Member, Position};
 use crate::messages::{
@@ -61,8 +61,9 @@ impl GroupMember {
         if self.raft.is_heartbeat_due(now) {
             self.raft.check_quorum(&mut node.ctx, now);
             if self.accepts_commands(node) {
+                let applied = self.applier.applied();
                 self.rules
-                    .update(&mut node.ctx, &mut self.raft, self.applier.applied());
+                    .update(&mut node.ctx, &mut self.raft, applied, INITIAL_RELEASE);
             }
             self.merging.advance(&mut scope!(self, now, node));
         }

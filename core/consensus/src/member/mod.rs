@@ -22,7 +22,7 @@
 //! | Requests that wait for room in the log | `proposals` |
 //! | The times in the log, and ticks | `clock`, `time` |
 //! | The rules under which entries are applied | `rules` |
-//! | Detecting diverged replicas | `digests`, `divergence` |
+//! | Detecting diverged replicas | `digests`, `event_order`, `divergence` |
 //! | Repairing damaged data | `repair` |
 //! | Counting the copies of the log | `redundancy`, `min_voters` |
 //! | Replacing the state with that of another generation | `replacement` |
@@ -31,6 +31,7 @@ mod clock;
 mod digests;
 mod divergence;
 mod downloads;
+mod event_order;
 mod inputs;
 mod min_voters;
 mod proposals;
@@ -356,6 +357,7 @@ impl GroupMember {
             .or_else(|| self.downloads.saving(&node.ctx))
             .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();
+        status.diverged_at = self.digests.diverged_at();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();
         status.flags.is_catching_up = self.is_catching_up();

@@ -3,8 +3,10 @@
 //! The effect of an entry must not depend on the settings of the member that applies it. The log
 //! therefore records the index from which each set of rules applies.
 
+use smalti_base::mutant;
+
 use crate::context::Context;
-use crate::entries::{Payload, Rules};
+use crate::entries::{INITIAL_RELEASE, Payload, Rules};
 use crate::ids::{Index, Member};
 use crate::raft::Raft;
 use crate::replica::AppliedLog;
@@ -20,9 +22,17 @@ const fn own_rules(ctx: &Context, release: u16) -> Rules {
     }
 }
 
-/// Returns the rules of a new group, which has no other member yet.
-pub(crate) const fn first_rules(ctx: &Context) -> Rules {
-    own_rules(ctx, ctx.capabilities.supported_release)
+/// Returns the rules of a new group. Members of the previous version may still join it.
+pub(crate) fn first_rules(ctx: &Context) -> Rules {
+    own_rules(ctx, ctx.capabilities.supported_release.min(INITIAL_RELEASE))
+}
+
+/// Returns the release of a group that uses `active`, and whose next entry needs `needed`. All
+/// members support the releases up to `common`.
+fn next_release(active: u16, needed: u16, common: u16) -> u16 {
+    // Safety: a release that no entry needs would prevent a rollback without any gain. The release
+    // never decreases, because the log may already contain entries that an earlier one lacks.
+    needed.min(common).max(active)
 }
 
 /// Returns the rules of a generation that continues the `applied` log.
@@ -39,7 +49,15 @@ pub(super) struct RulesProposal {
 
 impl RulesProposal {
     /// Appends the rules of a leader that accepts commands, if they differ from the active rules.
-    pub(super) fn update(&mut self, ctx: &mut Context, raft: &mut Raft, applied: AppliedLog<'_>) {
+    /// `needed` is the release that the leader's next entry needs. That entry must wait until the
+    /// applied rules have its release.
+    pub(super) fn update(
+        &mut self,
+        ctx: &mut Context,
+        raft: &mut Raft,
+        applied: AppliedLog<'_>,
+        needed: u16,
+    ) {
         let Some(active) = applied.rules else {
             return;
         };
@@ -66,12 +84,30 @@ impl RulesProposal {
         // Learners count too, because they would stop at an unsupported release.
         let members = voters.chain(ctx.members().map(|(member, _)| member));
         let common = members.map(supported_by).min().flatten();
-        // Never lower the release, because the log may already contain entries that an earlier
-        // release does not support.
-        let wanted = own_rules(ctx, common.unwrap_or_default().max(active.release));
+        let common = common.unwrap_or_default();
+        let needed = if mutant!(ctx.config, ReleaseRaisedEarly) {
+            common
+        } else {
+            needed
+        };
+        let wanted = own_rules(ctx, next_release(active.release, needed, common));
         if wanted != active {
             raft.append_own(ctx, Payload::Rules(wanted));
             self.at = raft.last();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::next_release;
+
+    #[test]
+    fn a_release_is_used_only_if_it_is_needed_and_supported() {
+        assert_eq!(next_release(3, 3, 4), 3);
+        assert_eq!(next_release(3, 4, 3), 3);
+        assert_eq!(next_release(3, 4, 4), 4);
+        assert_eq!(next_release(3, 4, 5), 4);
+        assert_eq!(next_release(4, 3, 0), 4);
     }
 }

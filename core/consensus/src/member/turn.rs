@@ -94,9 +94,10 @@ impl GroupMember {
     }
 
     /// Sends the new digests of the replica to the peers, and compares them with theirs.
-    pub(crate) fn compare_digests(&mut self, ctx: &mut Context) -> Result<(), StopReason> {
+    pub(crate) fn compare_digests(&mut self, node: &mut LocalNode) -> Result<(), StopReason> {
+        let replica = self.applier.replica();
         self.digests
-            .announce(ctx, &self.raft, self.applier.replica())
+            .announce(&mut node.ctx, &self.raft, replica, node.events.tracker())
     }
 
     /// Returns whether the leader has no work outside Raft that prevents quiescence.

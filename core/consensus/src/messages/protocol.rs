@@ -6,13 +6,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, Incarnation, PeerId};
 use smalti_base::time::Duration;
-use smalti_base::wire::bounded_list;
+use smalti_base::wire::{WireVersion, bounded_list};
 
 use super::surviving_state::{MEMBERS_MAX, NAMED_MAX, SurvivingState};
 use crate::application::EventCheckpoint;
 use crate::config::{FETCH_BATCH_MAX, LeadershipPreference};
 use crate::entries::{Batch, Deletions, Entry, Seal, SharedOptions, Summary, Winner};
-use crate::event_log::{EventBatch, EventRange};
+use crate::event_log::{EventBatch, EventRange, OrderDigest};
 use crate::ids::{Generation, Index, Member, NodeName, Position, Run, Runs, Term, Zone};
 use crate::limits::DiskLevel;
 use crate::storage::Manifest;
@@ -382,6 +382,18 @@ pub enum Merge {
 }
 
 impl Message {
+    /// Returns the wire version that has introduced the message. It is not sent to older peers.
+    #[must_use]
+    pub const fn since(&self) -> WireVersion {
+        match self {
+            Self::StateDigest {
+                digest: ReplicaDigest::StateFingerprint(..) | ReplicaDigest::EventOrder(_),
+                ..
+            } => WireVersion::V18,
+            _ => WireVersion::V17,
+        }
+    }
+
     /// Returns the highest term that the message mentions.
     pub(crate) fn term(&self) -> Option<Term> {
         let of_last = |entries: &[Entry]| entries.last().map_or(Term::ZERO, |entry| entry.term);
@@ -463,6 +475,11 @@ pub enum ReplicaDigest {
     State(u32, Digest),
     /// The emitted events, which must be equal in all versions.
     Events(EventCheckpoint),
+    /// The encoding version and the [fingerprint](crate::application::StateDigest::Fingerprint) of
+    /// a state that is not canonical.
+    StateFingerprint(u32, u64),
+    /// The order of the sequences in the recent events.
+    EventOrder(OrderDigest),
 }
 
 /// The lifecycle phase of a member, which the leader considers when it selects the voters.

@@ -435,6 +435,7 @@ impl Replica {
         let is_point = self.is_snapshot_point(entry);
         self.log_bytes = self.log_bytes.saturating_add(entry.size() as u64);
         if is_point {
+            self.effects.restart_order(entry.index);
             self.freeze();
         }
     }

@@ -4,12 +4,14 @@ use std::cell::RefCell;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
-use smalti_base::Machine;
 use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::testing::Driver;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::WireVersion;
-use smalti_consensus::application::{ApplyContext, FrozenState, OutputsBuilder, ReplicatedState};
+use smalti_base::{Machine, Mutant, assert_noticed};
+use smalti_consensus::application::{
+    ApplyContext, FrozenState, OutputsBuilder, ReplicatedState, StateDigest,
+};
 use smalti_consensus::config::{Config, Storage};
 use smalti_consensus::driver::{Creation, Event, Input, Output, ReadId, StopReason, WriteId};
 use smalti_consensus::entries::{Configuration, Entry, Payload};
@@ -34,7 +36,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct State {
     list: List,
-    digests: RefCell<Vec<(Index, Digest)>>,
+    digests: RefCell<Vec<(Index, StateDigest)>>,
 }
 
 impl ReplicatedState for State {
@@ -52,7 +54,7 @@ impl ReplicatedState for State {
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
         self.list.restore(chunks)
     }
-    fn take_digests(&self) -> Vec<(Index, Digest)> {
+    fn take_digests(&self) -> Vec<(Index, StateDigest)> {
         self.digests.take()
     }
 }
@@ -292,7 +294,7 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
         .unwrap()
         .downcast::<State>()
         .digests
-        .replace(vec![(index, own)]);
+        .replace(vec![(index, StateDigest::Exact(own))]);
     let sent = messages(subject.input(Input::Reachable(A)));
     assert_eq!(sent, [(A, holds(own)), (B, holds(own))]);
 
@@ -308,6 +310,56 @@ fn a_voter_stops_if_a_majority_of_its_generation_has_another_state() {
     assert!(receive(&mut subject, B, upgraded).is_empty());
     let outputs = receive(&mut subject, B, holds(other));
     assert_eq!(stop_reason(&outputs), Some(StopReason::Diverged(index)));
+}
+
+/// Makes the state of `subject` return a fingerprint, and returns the peers that receive it.
+fn announce_fingerprint(subject: &mut Subject, index: Index, fingerprint: u64) -> Vec<PeerId> {
+    let state = subject.machine.state().unwrap().downcast::<State>();
+    let digest = StateDigest::Fingerprint(fingerprint);
+    state.digests.replace(vec![(index, digest)]);
+    let sent = messages(subject.input(Input::Reachable(A))).into_iter();
+    let sent = sent.filter(|(_, message)| matches!(message, Message::StateDigest { .. }));
+    sent.map(|(peer, _)| peer).collect()
+}
+
+#[test]
+fn a_different_fingerprint_is_reported_and_stops_no_member() {
+    fn check(config: Config) {
+        let (mut subject, _) = follower_with(config);
+        let index = Index(1);
+        let holds = |version, fingerprint| Message::StateDigest {
+            index,
+            digest: ReplicaDigest::StateFingerprint(version, fingerprint),
+        };
+        assert_eq!(announce_fingerprint(&mut subject, index, 1), [A, B]);
+        assert!(receive(&mut subject, A, holds(1, 2)).is_empty());
+        assert_eq!(subject.machine.status().diverged_at, None);
+        for peer in [A, B] {
+            let reported = events(receive(&mut subject, peer, holds(0, 2)));
+            assert_eq!(reported, [Event::Diverged(peer, index)], "not reported");
+            assert_eq!(subject.machine.status().diverged_at, Some(index));
+        }
+    }
+    check(Config::default());
+    let mutant = Mutant::StateFingerprintsIgnored;
+    assert_noticed(&[(mutant, check, "not reported")], breaking);
+}
+
+#[test]
+fn a_peer_receives_no_message_of_a_later_wire_version() {
+    fn check(config: Config) {
+        let (mut subject, _) = follower_with(config);
+        subject.input(Input::Bonded(B, WireVersion::V17));
+        let receivers = announce_fingerprint(&mut subject, Index(1), 1);
+        assert_eq!(receivers, [A], "sent to an old peer");
+    }
+    check(Config::default());
+    let mutant = Mutant::NewMessageSentToOldPeer;
+    assert_noticed(&[(mutant, check, "sent to an old peer")], breaking);
+}
+
+fn breaking(mutant: Mutant) -> Config {
+    Config::default().with_mutant(Some(mutant))
 }
 
 #[test]

@@ -335,6 +335,7 @@ scripts! {
         members_with_different_settings_apply_identically
         the_requirement_of_tickets_is_fixed
         new_rules_apply_once_all_voters_support_them
+        an_upgrade_can_be_rolled_back
     }
     storage {
         a_command_of_a_rolled_back_run_is_not_mistaken_for_a_duplicate

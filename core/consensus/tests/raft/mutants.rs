@@ -23,6 +23,11 @@ use crate::raft::script;
 ///   cannot commit a wrong entry.
 const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
+        Mutant::ReleaseRaisedEarly,
+        "settings/an_upgrade_can_be_rolled_back",
+        "rules of release 4",
+    ),
+    (
         Mutant::PassiveCompactsWithoutEvents,
         "passive/compaction_waits_for_the_events",
         "+ n3 Follower of X in t1, follows n1, last 56@1, commit 56, applied 56, kept from 55",

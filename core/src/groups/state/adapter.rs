@@ -13,8 +13,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_consensus::application::{
-    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
-    TestDecoder, VersionLimit,
+    ApplyContext, ChunkStream, Fingerprinter, FrozenState, OutputsBuilder, ReplicatedState,
+    StateRefusal, TestDecoder, VersionLimit,
 };
 use smalti_consensus::config::Config;
 use smalti_consensus::ids::{Position, Version};
@@ -339,5 +339,10 @@ impl<S: Snapshot> FrozenState for ApplicationSnapshot<S> {
             let state = ChunkReader::new(state_of(chunks));
             S::from_chunks(state.clone())?.check_lossless(state)
         })
+    }
+
+    /// `state_fingerprint` would report every `HashSet`, which is encoded like a `Vec`.
+    fn fingerprinter(&self) -> Option<Fingerprinter> {
+        S::IS_VALUE.then_some(|chunks| value::event_fingerprint(&state_of(chunks).concat()))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::application::{ChunkStream, FrozenState};
+use smalti_consensus::application::{ChunkStream, FrozenState, StateDigest};
 use smalti_consensus::ids::Index;
 use smalti_consensus::storage::{CHUNK_LEN_MAX, CHUNKS_MAX};
 
@@ -20,17 +20,17 @@ pub(super) const STATE_CHUNKS_MAX: usize = CHUNKS_MAX / 4 * 3;
 /// The state digests that were computed while snapshots were encoded, and that the group has not
 /// collected yet.
 #[derive(Default)]
-pub(in crate::groups) struct PendingDigests(Mutex<Vec<(Index, Digest)>>);
+pub(in crate::groups) struct PendingDigests(Mutex<Vec<(Index, StateDigest)>>);
 
 impl PendingDigests {
-    fn record(&self, digest: (Index, Digest)) {
+    fn record(&self, digest: (Index, StateDigest)) {
         let mut all = self.0.lock().ignore_poison();
         if all.last() != Some(&digest) {
             all.push(digest);
         }
     }
 
-    pub(in crate::groups) fn take(&self) -> Vec<(Index, Digest)> {
+    pub(in crate::groups) fn take(&self) -> Vec<(Index, StateDigest)> {
         std::mem::take(&mut *self.0.lock().ignore_poison())
     }
 }
@@ -40,8 +40,10 @@ pub(in crate::groups) struct FrozenSnapshot {
     pub(in crate::groups) state: Box<dyn FrozenState>,
     /// The chunk length that a [simulation](crate::runtime::Variation) uses for a small state.
     pub(super) short_chunk_len: Option<usize>,
+    /// Whether all members encode the same state identically.
+    pub(super) is_canonical: bool,
     /// The index of the last applied command, and the destination of the state's digest. `None` if
-    /// other members may encode the same state differently.
+    /// no command was applied since the state was restored.
     pub(super) digests: Option<(Index, Arc<PendingDigests>)>,
 }
 
@@ -53,15 +55,21 @@ impl FrozenState for FrozenSnapshot {
         let len = self.short_chunk_len.filter(is_small).unwrap_or(len);
         let mut chunks = self.state.chunks(len).enumerate();
         let mut test = self.state.test_decoder().map(|decode| (decode, Vec::new()));
-        let mut digests = self.digests.clone();
+        let fingerprint = self.state.fingerprinter();
+        let mut fingerprints = self.digests.clone().zip(fingerprint);
+        let mut digests = self.digests.clone().filter(|_| self.is_canonical);
         let mut sum = digest(&[]);
         Box::new(std::iter::from_fn(move || {
             let Some((number, chunk)) = chunks.next() else {
                 if let Some((index, digests)) = digests.take() {
-                    digests.record((index, sum));
+                    digests.record((index, StateDigest::Exact(sum)));
                 }
                 let (decode, chunks) = test.take()?;
-                let error = decode(&chunks).err()?;
+                let Err(error) = decode(&chunks) else {
+                    let ((index, digests), fingerprint) = fingerprints.take()?;
+                    digests.record((index, StateDigest::Fingerprint(fingerprint(&chunks))));
+                    return None;
+                };
                 tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
                 return Some(None);
             };

@@ -11,7 +11,7 @@ use smalti_base::id::{Digest, UniqueId};
 use smalti_base::text::{DisplayText, Name};
 use smalti_base::value;
 use smalti_consensus::application::{
-    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
+    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState, StateDigest,
 };
 use smalti_consensus::ids::{Index, Position, Version};
 use smalti_consensus::storage::{CHUNK_LEN, ChunkReader, RestoreError};
@@ -208,11 +208,11 @@ impl ReplicatedState for GuardedState {
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
-        let compared_at = self.latest.filter(|_| self.is_canonical());
         let snapshot = guard(&self.failed, || FrozenSnapshot {
             state: self.state.freeze(),
             short_chunk_len: self.short_chunk_len,
-            digests: compared_at.map(|index| (index, self.digests.clone())),
+            is_canonical: self.is_canonical(),
+            digests: self.latest.map(|index| (index, self.digests.clone())),
         });
         Box::new(GuardedSnapshot {
             snapshot,
@@ -311,7 +311,7 @@ impl ReplicatedState for GuardedState {
         self.state.is_canonical()
     }
 
-    fn take_digests(&self) -> Vec<(Index, Digest)> {
+    fn take_digests(&self) -> Vec<(Index, StateDigest)> {
         self.digests.take()
     }
 }

@@ -284,6 +284,10 @@ pub trait Snapshot: Send + Sized + 'static {
     /// the state.
     const TEST_DECODE: bool = true;
 
+    /// Whether the chunks are one encoded value, as those of [`Serialized`].
+    #[doc(hidden)]
+    const IS_VALUE: bool = false;
+
     /// Returns an iterator that encodes the state as chunks of about `len` bytes each.
     ///
     /// This method and the iterator run on a blocking thread, while the member applies further
@@ -361,11 +365,17 @@ pub trait Snapshot: Send + Sized + 'static {
 /// the [version](StateMachine::VERSION) of the state machine. An older version restores the state
 /// only if all fields that it does not know are `None` or omitted.
 ///
+/// Members with the same version compare a fingerprint of each snapshot, and
+/// [report](crate::groups::GroupStatus::diverged_at) a difference. The fingerprint ignores the order
+/// of all collections, including `Vec`s and tuples.
+///
 /// See [`StateMachine`] for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Serialized<T>(pub T);
 
 impl<T: Serialize + DeserializeOwned + Send + 'static> Snapshot for Serialized<T> {
+    const IS_VALUE: bool = true;
+
     fn chunks(&self, len: usize) -> Box<dyn Iterator<Item = Bytes> + Send> {
         let mut encoded = BytesMut::new();
         if let Err(error) = value::encode(&self.0, &mut encoded) {

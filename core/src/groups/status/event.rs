@@ -56,9 +56,10 @@ pub enum GroupEvent {
     /// A member's state or events differ from this node's, although both have applied the same
     /// entries up to this index.
     ///
-    /// This event is reported only if neither state is known to match that of a majority of the
-    /// voters. Once the majority's state is known, a node with a different state stops instead.
-    /// Check the memory, the disks and the application versions of the two nodes.
+    /// The event is reported once per member, and does not say which of the two is wrong. A node
+    /// whose events or [canonical](crate::groups::Snapshot::CANONICAL) state differ from those of a
+    /// majority stops instead. Check that `apply` is deterministic, and see
+    /// [`diverged_at`](crate::groups::GroupStatus::diverged_at).
     Diverged(PeerId, Index),
     /// The group has stopped on this node.
     Stopped(Stopped),

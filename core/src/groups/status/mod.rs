@@ -87,7 +87,7 @@ pub struct GroupStatus {
     /// the node joined, which is also the sequence number of the latest change.
     pub generation_changes: u64,
     /// The version of the rules with which the group applies its log. A new release takes effect
-    /// once all members run a version of Smalti that supports it.
+    /// only when an operation needs it, and once all members support it.
     pub release: u16,
     /// The unreachable or [suspended](MemberFlags::is_suspended) peers, if the group [has lost its
     /// quorum](crate::groups::GroupEvent::QuorumLost). The list is empty if the missing voters have
@@ -98,6 +98,12 @@ pub struct GroupStatus {
     /// is sealed. Members of the active generation report the conflict only while they are
     /// connected to a member of the sealed generation.
     pub conflict: Option<Conflict>,
+    /// The log index at which this node's state or events were last found to differ from those of a
+    /// voter. Reads on this node may then return other results than reads on the other members.
+    ///
+    /// This is `None` again once a majority of the voters agrees with this node, and after a
+    /// restart. Members compare their states only when they take a snapshot.
+    pub diverged_at: Option<Index>,
     /// The reason why the node can neither join nor create the group, or why its generation is not
     /// confirmed.
     pub waiting: Option<Waiting>,
@@ -130,6 +136,7 @@ impl GroupStatus {
             release: 0,
             quorum_lost: None,
             conflict: None,
+            diverged_at: None,
             waiting: None,
             stopped: None,
         }
@@ -178,6 +185,7 @@ impl GroupStatus {
                 .quorum_loss
                 .map(|stalled| stalled.missing.iter().map(|it| it.peer).collect()),
             conflict: status.conflict,
+            diverged_at: status.diverged_at,
             waiting,
             stopped: None,
         }
@@ -196,6 +204,7 @@ impl GroupStatus {
             flags,
             quorum_lost: None,
             conflict: None,
+            diverged_at: None,
             missing_events: Vec::new(),
             waiting: None,
             stopped: Some(reason),

@@ -216,7 +216,9 @@ impl GroupLog {
                     %group,
                     peer = %peer.short(),
                     %index,
-                    "state or events differ from those of another member"
+                    "state or events differ from those of another member; check that `apply` is \
+                     deterministic, and sort each `Vec` of an event that is collected from a \
+                     `HashMap` or `HashSet`"
                 );
             }
             _ => {}

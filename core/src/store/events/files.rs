@@ -7,10 +7,11 @@ use std::io;
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
-use smalti_base::{value, wire};
+use smalti_base::wire;
 use smalti_consensus::entries::Retention;
 use smalti_consensus::event_log::{
-    EVENT_LEN_MAX, EventBatch, EventRange, EventWrite, EventsWritten, ExcessEvents, ForeignEvents,
+    EVENT_LEN_MAX, EventBatch, EventMatch, EventRange, EventWrite, EventsWritten, ExcessEvents,
+    ForeignEvents,
 };
 use smalti_consensus::ids::Generation;
 use smalti_consensus::stored::Stored;
@@ -305,11 +306,12 @@ impl EventFiles {
                 FileRead::Events(stored) => {
                     let stored = stored.iter().flat_map(EventBatch::iter);
                     for ((offset, stored), (_, emitted)) in stored.zip(rest.iter()) {
-                        let fingerprint = value::event_fingerprint;
-                        if stored != emitted && fingerprint(&stored) != fingerprint(&emitted) {
-                            return Ok(Some(offset));
-                        }
                         next = offset + 1;
+                        match EventMatch::of(&stored, &emitted) {
+                            EventMatch::Equal => {}
+                            EventMatch::OrderUnknown => self.progress.0.order_unknown_until = next,
+                            EventMatch::Different => return Ok(Some(offset)),
+                        }
                     }
                 }
                 FileRead::Missing(missing) => {

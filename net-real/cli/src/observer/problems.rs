@@ -17,6 +17,9 @@ const BEHIND_MAX: u64 = 10_000;
 /// The maximum number of names that a problem lists.
 const NAMES_MAX: usize = 8;
 
+const DIVERGED: &str = "state or events differ from those of another member; make `apply` \
+                        deterministic, and see \"Troubleshooting\" in the user guide for the repair";
+
 impl Report {
     /// Returns the problems of the nodes, followed by those of the groups.
     pub(super) fn find_problems(&self) -> Vec<String> {
@@ -175,6 +178,9 @@ impl Group {
     /// Returns the problem of one member with its remedy.
     fn member_problem(&self, member: &Member) -> Option<String> {
         let Some(reason) = &member.unavailable else {
+            if member.diverged_at.is_some() {
+                return Some(DIVERGED.to_owned());
+            }
             return (member.behind > BEHIND_MAX)
                 .then(|| format!("more than {BEHIND_MAX} entries behind"));
         };
@@ -273,6 +279,7 @@ mod tests {
             behind: 0,
             stranded: None,
             conflict: None,
+            diverged_at: None,
             unavailable: None,
         };
         let group = |name: &str| Group {
@@ -421,6 +428,16 @@ mod tests {
         assert_eq!(
             complete_commands(advice, &[&report.groups[0]]),
             "`smalti group restore group:orders FILE` or `smalti group skip group:orders 7@2`."
+        );
+    }
+
+    #[test]
+    fn a_diverged_member_is_a_problem() {
+        let mut report = report(3);
+        report.groups[0].members[2].diverged_at = Some(7);
+        assert_one_problem(
+            &report,
+            "group orders on 0303030303: state or events differ",
         );
     }
 

@@ -193,6 +193,8 @@ pub(crate) struct Member {
     pub(crate) stranded: Option<Stranded>,
     /// The conflict between generations that this member reports.
     pub(crate) conflict: Option<Conflict>,
+    /// The log index at which the member's state or events differ from those of a voter.
+    pub(crate) diverged_at: Option<u64>,
     /// Why the group cannot serve on this member, or `None` if it can.
     pub(crate) unavailable: Option<Reason>,
 }
@@ -226,7 +228,11 @@ impl Member {
 
     /// Returns the text of the `STATE` column.
     pub(crate) fn state(&self) -> String {
-        let available = if self.passive { "passive" } else { "online" };
+        let available = match self.diverged_at {
+            Some(_) => "diverged",
+            None if self.passive => "passive",
+            None => "online",
+        };
         let code = self.unavailable.as_ref().map_or(available, |it| it.code);
         code.replace('_', " ")
     }
@@ -485,6 +491,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
                 .filter(|_| latest.is_online && latest.missing.is_none() && it.missing.is_some())
                 .and_then(|(own, online)| Stranded::of(own, online)),
             conflict: it.conflict,
+            diverged_at: it.diverged_at.map(|index| index.0),
             unavailable: it.unavailable.as_ref().map(Reason::from),
         });
         Some(Group {

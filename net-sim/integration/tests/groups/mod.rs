@@ -31,6 +31,8 @@ mod diverging;
 #[cfg(feature = "long")]
 mod failover;
 #[cfg(feature = "long")]
+mod fingerprints;
+#[cfg(feature = "long")]
 mod health;
 #[cfg(feature = "long")]
 mod idle;
