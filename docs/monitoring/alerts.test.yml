@@ -15,6 +15,20 @@ tests:
             exp_annotations:
               summary: Group orders has too few replicas
               description: Start the missing node, or open or host the group on another node.
+  - name: a lasting divergence pages
+    interval: 1m
+    input_series:
+      - series: smalti_group_diverged{job="shop", instance="shop-0", group="orders"}
+        values: 0 1 0 1+0x5
+    alert_rule_test:
+      - { eval_time: 2m, alertname: SmaltiReplicaHasDiverged, exp_alerts: [] }
+      - eval_time: 5m
+        alertname: SmaltiReplicaHasDiverged
+        exp_alerts:
+          - exp_labels: { severity: page, job: shop, instance: shop-0, group: orders }
+            exp_annotations:
+              summary: Group orders on shop-0 differs from another member
+              description: See "Troubleshooting" in the user guide.
   - name: a lost quorum pages
     interval: 1m
     input_series:

@@ -127,6 +127,14 @@ groups:
           severity: warn
         annotations:
           summary: "{{ $labels.instance }} has found damaged files; check its disk"
+      - alert: SmaltiReplicaHasDiverged
+        expr: smalti_group_diverged == 1
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: "Group {{ $labels.group }} on {{ $labels.instance }} differs from another member"
+          description: "See \"Troubleshooting\" in the user guide."
       - alert: SmaltiDamageIsNotRepaired
         expr: smalti_group_damaged == 1
         for: 10m
