@@ -103,7 +103,7 @@ pub(crate) enum Command {
     /// Prints the node's id and addresses, which other nodes pass to --bootstrap. The node runs
     /// until Ctrl-C or SIGTERM, and then leaves the network gracefully.
     ///
-    /// Example: smalti node -n market --data-dir data --listen 0.0.0.0:4433
+    /// Example: smalti node -n market --network-secret-file secret --listen 0.0.0.0:4433
     Node(NodeArguments),
     /// Print the id that belongs to a node key or an operator key
     ///
@@ -519,7 +519,11 @@ pub(crate) struct OperatorArguments {
 #[derive(Debug, Args)]
 pub(crate) struct CommonArguments {
     /// Set the network: a name, or an id of 64 hexadecimal digits
-    #[arg(long, short, env = "SMALTI_NETWORK", value_name = "NAME")]
+    ///
+    /// Without a network secret, an id admits every host that knows it. Generate it with
+    /// `smalti secret`.
+    #[arg(long, short, env = "SMALTI_NETWORK", hide_env_values = true)]
+    #[arg(value_name = "NAME")]
     pub(crate) network: String,
 
     /// Set the secret that all nodes of the network share
@@ -557,6 +561,9 @@ pub(crate) struct CommonArguments {
     accepted_secret_file: Option<String>,
 
     /// Listen on this address [default: all interfaces, a free port]
+    ///
+    /// For a named network without a secret, `smalti node` listens only on loopback, unless it has
+    /// --open-network.
     #[arg(long, short, value_name = "IP:PORT")]
     pub(crate) listen: Option<SocketAddr>,
 
@@ -629,10 +636,10 @@ pub(crate) struct NodeArguments {
     )]
     pub(crate) advertise: Vec<SocketAddr>,
 
-    /// Confirm that the network intentionally has no secret
+    /// Let a named network without a secret span machines
     ///
     /// Any host that knows or guesses the name of an open network can join it. Without this flag, a
-    /// node that listens beyond loopback without a secret logs a warning.
+    /// node of such a network stays on its machine.
     #[arg(long, env = "SMALTI_OPEN_NETWORK")]
     pub(crate) open_network: bool,
 

@@ -360,6 +360,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ExpiryNotReported
         | Mutant::SyncIgnoresDigest
         | Mutant::SyncOmitsTombstones
+        // Simulated nodes are not protected, and their drops never block.
+        | Mutant::GuessableNetworkExposed
+        | Mutant::DropSkipsShutdown
         // No campaign has idle groups on a full disk.
         | Mutant::FullDiskNotCleaned
         // Few seeds abandon a snapshot whose space the same commit needs.

@@ -544,7 +544,7 @@ fn inspect_finds_a_node_using_the_dht() {
     let nodes = dht.bootstrap.join(",");
     let options = [
         "-n",
-        "dht",
+        crate::secrets::GENERATED_ID,
         "--dht",
         "--dht-node",
         &nodes,
