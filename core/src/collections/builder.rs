@@ -85,11 +85,10 @@ impl<C: Collection> Replicated for C {
 /// ```
 /// use smalti::Network;
 /// use smalti::collections::{CollectionConfig, Map, MapWriter};
-/// use smalti::groups::Storage;
 ///
 /// async fn open(network: &Network) -> Result<MapWriter<String, u64>, smalti::Error> {
 ///     Map::builder(network, "prices")
-///         .with_config(CollectionConfig::default().with_storage(Storage::Durable))
+///         .with_config(CollectionConfig::default().without_vote())
 ///         .online_writer()
 ///         .await
 /// }

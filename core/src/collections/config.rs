@@ -489,7 +489,7 @@ mod tests {
     #[test]
     fn settings_that_the_storage_does_not_support_are_rejected() {
         let runtime = Arc::new(IsolatedRuntime::default());
-        let network = runtime.node();
+        let network = runtime.node_with_disk();
         let durable = CollectionConfig::default().with_storage(Storage::Durable);
         let assert_rejected = |config: CollectionConfig, setting: &str| {
             let hosted = network.host::<Cell<u64>>("cell", config.clone());

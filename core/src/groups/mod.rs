@@ -35,7 +35,8 @@
 //! - A command is applied at most once, and exactly once if it succeeds.
 //! - A group is available while a majority of its voters can reach each other. A member without a
 //!   connection to the leader serves no commands or strong queries.
-//! - With [`Storage::Durable`], acknowledged commands survive a restart of all nodes.
+//! - With [`Storage::Durable`], which is the default on a node with a data directory, acknowledged
+//!   commands survive a restart of all nodes.
 //! - A recovery or a split brain can [change the generation](GenerationChange), which may lose
 //!   acknowledged commands.
 

@@ -190,7 +190,7 @@ fn joining_requires_the_write_key_of_the_verifier() {
 #[test]
 fn join_without_the_write_key_does_not_affect_a_durable_group() {
     let runtime = Arc::new(IsolatedRuntime::default());
-    let network = runtime.node();
+    let network = runtime.node_with_disk();
     let key = WriteKey::from_bytes([2; 32]);
     let builder = || {
         let builder = network
@@ -340,7 +340,7 @@ fn state_is_published_before_the_result_is_delivered() {
 
 fn generation_is_reported_once_durable(config: Config) {
     let runtime = Arc::new(IsolatedRuntime::default());
-    let network = runtime.node();
+    let network = runtime.node_with_disk();
     let builder = network.groups().with_key(KEY);
     let builder = builder.with_storage(Storage::Durable);
     let group = runtime.run(builder.with_consensus_config(config).join());
@@ -367,7 +367,7 @@ fn new_generation_is_reported_only_once_it_is_durable() {
 
 fn last_durable_copy_cannot_leave(config: Config) {
     let runtime = Arc::new(IsolatedRuntime::default());
-    let network = runtime.node();
+    let network = runtime.node_with_disk();
     let join = |config: Config| {
         let builder = network.groups().with_key(KEY);
         let builder = builder.with_state_machine(Counter::default());
@@ -394,7 +394,7 @@ fn leave_refuses_to_delete_the_last_durable_copy() {
 )]
 fn restarted_member_is_online_with_all_that_was_acknowledged(config: Config) {
     let runtime = Arc::new(IsolatedRuntime::default());
-    let network = runtime.node();
+    let network = runtime.node_with_disk();
     let config = config.with_snapshot_interval(4);
     let join = || {
         let sum = Counter::default();

@@ -327,8 +327,8 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
             {
                 return Err(failure(
                     ErrorKind::FailedPrecondition,
-                    "a client can acquire only durable leases; open the set with Storage::Durable \
-                     on its members, or join it as a writer",
+                    "a client can acquire only durable leases; give the set's members a data \
+                     directory and do not set Storage::InMemory, or join it as a writer",
                 ));
             }
             granted => granted?,
@@ -388,9 +388,9 @@ impl<K: Key, V: Value> Leases<K, V, Gateway> {
 impl<K: Key, V: Value> Leases<K, V> {
     /// Returns a builder for the leases `id`.
     ///
-    /// By default, the leases are stored in memory. With durable
-    /// [storage](crate::collections::CollectionConfig::with_storage), leases and tokens survive a
-    /// simultaneous restart of all nodes.
+    /// With durable [storage](crate::collections::CollectionConfig::with_storage), which is the
+    /// default on a node with a data directory, leases and tokens survive a simultaneous restart of
+    /// all nodes.
     ///
     /// # Examples
     /// ```no_run

@@ -54,8 +54,14 @@ impl IsolatedRuntime {
         }
     }
 
-    /// Starts a node with a data directory on this runtime.
+    /// Starts a node without a data directory on this runtime.
     pub(crate) fn node(self: &Arc<Self>) -> Network {
+        self.run(NetworkBuilder::new("test").build_on(self.clone()))
+            .unwrap()
+    }
+
+    /// Starts a node with a data directory on this runtime.
+    pub(crate) fn node_with_disk(self: &Arc<Self>) -> Network {
         let builder = NetworkBuilder::new("test").with_data_dir("data");
         self.run(builder.build_on(self.clone())).unwrap()
     }

@@ -7,6 +7,7 @@ use axum::{Json, Router};
 use serde::{Deserialize, Serialize};
 use smalti::Network;
 use smalti::collections::{CollectionConfig, Map, MapWriter};
+use smalti::groups::Storage;
 
 use crate::{Bug, durable, unavailable};
 
@@ -29,7 +30,7 @@ struct Inventory {
 
 pub(crate) async fn start(network: &Network, bug: Option<Bug>) -> Result<Router, smalti::Error> {
     let config = match bug {
-        Some(Bug::InMemoryStorage) => CollectionConfig::default(),
+        Some(Bug::InMemoryStorage) => CollectionConfig::default().with_storage(Storage::InMemory),
         _ => durable(),
     };
     let open = |name| Map::builder(network, name).with_config(config.clone());

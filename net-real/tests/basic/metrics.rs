@@ -106,7 +106,9 @@ async fn scrape_contains_exactly_the_documented_metrics() {
     soon("a strong read", prices.strong()).await.unwrap();
     let orders = soon(
         "the log",
-        smalti::logs::Log::<u8>::builder(&first, "orders").online_writer(),
+        smalti::logs::Log::<u8>::builder(&first, "orders")
+            .with_config(CollectionConfig::default().with_storage(Storage::InMemory))
+            .online_writer(),
     )
     .await
     .unwrap();

@@ -105,7 +105,7 @@ fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
         simulation = simulation.without_bootstrap();
     }
     for node in 0..setup.nodes.len() {
-        let is_diskless = setup.is_diskless || setup.is_log_client(node);
+        let is_diskless = !setup.has_data_dir(node);
         let run = run.clone();
         simulation = simulation.service_with(
             &host_name(node),

@@ -11,6 +11,7 @@ use super::handles::{AppHandle, HandleNeed, NAME, OpenRequest, PREFIX, TypedHand
 use super::journal::{Declaration, DeletionRecord, HandleRole, Method, Stamp};
 use super::map::calls::MapValue;
 use super::process::AppProcess;
+use smalti::groups::Storage;
 
 impl AppProcess {
     pub(super) async fn call_group(
@@ -179,6 +180,7 @@ impl AppProcess {
     /// Opens a map that only this node can use, which no other node must be able to prevent.
     pub(super) async fn open_unrelated(&self) -> Result<(), Error> {
         let config = CollectionConfig::default()
+            .with_storage(Storage::InMemory)
             .with_secret(GroupKey::from_bytes([100 + self.node as u8; 32]));
         let builder = Map::<u8, u8>::builder(&self.network, "unrelated").with_config(config);
         let call = self.begin(Method::OpenUnrelated, None);

@@ -226,8 +226,12 @@ impl AppProcess {
         };
         let mut config = CollectionConfig::default()
             .with_consensus_config(consensus)
-            .with_command_timeout(settings.command_timeout())
-            .with_storage(storage);
+            .with_command_timeout(settings.command_timeout());
+        // Every other node relies on the default storage, if that is the right one.
+        let is_default = setup.is_durable == setup.has_data_dir(self.node);
+        if !(is_default && self.node.is_multiple_of(2)) {
+            config = config.with_storage(storage);
+        }
         if setup.protection == Protection::Open {
             return config;
         }

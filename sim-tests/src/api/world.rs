@@ -173,6 +173,10 @@ impl WorldSetup {
         self.subject == Subject::Log && self.nodes[node] == NodeSettings::PrefersClient
     }
 
+    pub(super) fn has_data_dir(&self, node: usize) -> bool {
+        !self.is_diskless && !self.is_log_client(node)
+    }
+
     /// Returns a bound on the time of one round trip, including a sync at the peer.
     pub(super) fn round_trip(&self) -> Duration {
         let mean = 2 * Duration::from_millis(self.latency_ms.unwrap_or(20));

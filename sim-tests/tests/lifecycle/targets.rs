@@ -41,7 +41,9 @@ async fn app(network: Network, replica: Replica, starts: Starts) -> AppResult {
         );
     }
     let has_collections = now();
-    let _leases: Leases<String> = Leases::builder(&network, "leader").online_writer().await?;
+    let in_memory = CollectionConfig::default().with_storage(Storage::InMemory);
+    let leases = Leases::<String>::builder(&network, "leader").with_config(in_memory);
+    let _leases = leases.online_writer().await?;
     starts.borrow_mut().push(Start {
         began,
         has_collections,

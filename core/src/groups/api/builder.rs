@@ -33,14 +33,9 @@ pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
-/// use smalti::groups::{GroupKey, Storage};
+/// use smalti::groups::GroupKey;
 ///
-/// let group = network
-///     .groups()
-///     .with_key(GroupKey::named("scheduler"))
-///     .with_storage(Storage::Durable)
-///     .join()
-///     .await?;
+/// let group = network.groups().with_key(GroupKey::named("scheduler")).join().await?;
 /// # Ok(()) }
 /// ```
 #[must_use = "the group is not joined until `join` is awaited"]

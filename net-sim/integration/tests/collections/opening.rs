@@ -44,7 +44,7 @@ fn assert_other_storage<T>(opened: Result<T, Error>) {
     let error = opened.err().expect("the open fails");
     assert_eq!(error.kind(), ErrorKind::Incompatible, "{error}");
     assert!(
-        error.to_string().contains("use the same storage"),
+        error.to_string().contains("set Storage::InMemory"),
         "{error}"
     );
 }
@@ -109,7 +109,8 @@ fn waiting_until_online_fails_if_the_members_have_another_storage() {
         assert_other_storage(locks.online_writer().await);
 
         // The corrected configuration works without a restart.
-        let map = Numbers::builder(&network, "map").online_writer().await?;
+        let in_memory = CollectionConfig::default().with_storage(Storage::InMemory);
+        let map = map().with_config(in_memory).online_writer().await?;
         map.insert(1, 1).await?;
         Ok(())
     }

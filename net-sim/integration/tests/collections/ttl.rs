@@ -18,6 +18,10 @@ const HOSTS: [&str; 3] = ["a", "b", "c"];
 /// The host that opens the map only when the script requests it.
 const LATE: &str = "late";
 
+fn in_memory() -> CollectionConfig {
+    CollectionConfig::default().with_storage(Storage::InMemory)
+}
+
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(20);
 /// The time after a deadline by which all members must have removed the key.
@@ -138,7 +142,7 @@ fn run<F>(
 
 #[test]
 fn key_expires_at_all_members_and_never_early() {
-    run(CollectionConfig::default, |control, replicas| async move {
+    run(in_memory, |control, replicas| async move {
         let due = replicas.insert(&control).await;
         replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
     });
@@ -147,7 +151,7 @@ fn key_expires_at_all_members_and_never_early() {
 #[cfg(feature = "long")]
 #[test]
 fn failover_does_not_restart_the_ttl() {
-    run(CollectionConfig::default, |control, replicas| async move {
+    run(in_memory, |control, replicas| async move {
         let due = replicas.insert(&control).await;
         control.sleep(5 * SECOND).await;
         replicas.crash(&control, replicas.leader());
@@ -160,18 +164,15 @@ fn failover_does_not_restart_the_ttl() {
 fn wall_clock_of_the_leader_does_not_affect_expiry() {
     const YEAR_MICROS: i64 = 365 * 24 * 3_600 * 1_000_000;
     for jump in [YEAR_MICROS, -YEAR_MICROS] {
-        run(
-            CollectionConfig::default,
-            move |control, replicas| async move {
-                let due = replicas.insert(&control).await;
-                let leader = replicas.leader();
-                control.jump(leader, jump);
-                control.sleep(SECOND).await;
-                // This write carries the wrong time into the log.
-                replicas.map(leader).insert(PERMANENT, 1).await.unwrap();
-                replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
-            },
-        );
+        run(in_memory, move |control, replicas| async move {
+            let due = replicas.insert(&control).await;
+            let leader = replicas.leader();
+            control.jump(leader, jump);
+            control.sleep(SECOND).await;
+            // This write carries the wrong time into the log.
+            replicas.map(leader).insert(PERMANENT, 1).await.unwrap();
+            replicas.assert_expiry(&control, 3, due, DELAY_MAX).await;
+        });
     }
 }
 
@@ -182,7 +183,7 @@ fn member_that_installs_a_snapshot_expires_the_key() {
         let consensus = ConsensusConfig::default()
             .with_snapshot_interval(32)
             .with_log_window(8);
-        CollectionConfig::default().with_consensus_config(consensus)
+        in_memory().with_consensus_config(consensus)
     };
     run(config, |control, replicas| async move {
         let due = replicas.insert(&control).await;
@@ -223,7 +224,7 @@ fn ttl_of_a_durable_map_pauses_while_all_members_are_down() {
 #[cfg(feature = "long")]
 #[test]
 fn restored_key_has_the_ttl_that_remained_in_the_backup() {
-    run(CollectionConfig::default, |control, replicas| async move {
+    run(in_memory, |control, replicas| async move {
         let due = replicas.insert(&control).await;
         control.sleep(10 * SECOND).await;
         // This write records the elapsed time in the log.

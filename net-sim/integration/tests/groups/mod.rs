@@ -7,6 +7,7 @@
 
 mod backups;
 mod client_processes;
+mod default_storage;
 mod forming;
 mod journal;
 mod leaving;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all, try_join_all};
 use smalti_core::Network;
 use smalti_core::collections::{CollectionConfig, Map, MapWriter};
-use smalti_core::groups::ConsensusConfig;
+use smalti_core::groups::{ConsensusConfig, Storage};
 use smalti_core::internal::InternalSettings;
 use smalti_core::leases::Leases;
 use smalti_sim::faults::LinkFaults;
@@ -69,6 +69,7 @@ async fn open(node: &Network, config: ConsensusConfig) -> MapWriter<u64, String>
 
 async fn open_named(node: &Network, name: &str, config: ConsensusConfig) -> MapWriter<u64, String> {
     let config = CollectionConfig::default().with_consensus_config(config);
+    let config = config.with_storage(Storage::InMemory);
     let map = Map::builder(node, name).with_config(config);
     map.online_writer().await.expect("the settings are valid")
 }
@@ -246,8 +247,7 @@ fn a_distant_client_reads_about_as_fast_as_a_replica() {
 #[test]
 fn a_client_retains_its_lease_if_the_path_slows_down_during_a_large_read() {
     run(100, 200_000, async |control, [a, b, _]| {
-        let durable =
-            || CollectionConfig::default().with_storage(smalti_core::groups::Storage::Durable);
+        let durable = || CollectionConfig::default().with_storage(Storage::Durable);
         let builder = |node| Leases::<u32, String>::builder(node, "leases").with_config(durable());
         let source = builder(&b).online_writer().await?;
         let mut held = Vec::new();

@@ -109,7 +109,8 @@ impl Party {
 
     /// Returns the configuration with every key that the party has.
     fn config(self) -> CollectionConfig {
-        let mut config = CollectionConfig::default().with_write_verifier(write_key().verifier());
+        let config = CollectionConfig::default().with_storage(Storage::InMemory);
+        let mut config = config.with_write_verifier(write_key().verifier());
         if self.has_group_key {
             config = config.with_secret(GROUP_KEY);
         }

@@ -166,6 +166,14 @@ impl SystemSetup {
         plan.links.buffer = pick(rng, &[SECOND / 20, plan.links.buffer, 5 * SECOND]);
     }
 
+    /// Returns the storage that the application sets. Half of the runs in which the default is the
+    /// right storage set none.
+    pub(super) fn requested_storage(&self) -> Option<Storage> {
+        let rng = &mut Streams::new(self.seed).stream("default storage");
+        let uses_default = self.has_disks == self.is_durable() && chance(rng, 500_000);
+        (!uses_default).then_some(self.storage)
+    }
+
     pub(super) fn consensus_config(&self) -> ConsensusConfig {
         ConsensusConfig::default().with_blocking_apply(self.has_blocking_apply)
     }
@@ -182,9 +190,10 @@ impl SystemSetup {
 
     /// Returns the configuration without any credentials.
     pub(super) fn open_config(&self) -> CollectionConfig {
-        let config = CollectionConfig::default()
-            .with_consensus_config(self.consensus_config())
-            .with_storage(self.storage);
+        let mut config = CollectionConfig::default().with_consensus_config(self.consensus_config());
+        if let Some(storage) = self.requested_storage() {
+            config = config.with_storage(storage);
+        }
         match self.command_timeout {
             Some(timeout) => config.with_command_timeout(timeout),
             None => config,

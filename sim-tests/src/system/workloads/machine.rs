@@ -156,8 +156,10 @@ impl MachineWorkload {
             .builder(network)
             .with_state_machine(ReservationMachine::<V>::default())
             .serve_queries()
-            .with_storage(setup.storage)
             .with_consensus_config(setup.consensus_config());
+        if let Some(storage) = setup.requested_storage() {
+            builder = builder.with_storage(storage);
+        }
         if let Some(timeout) = setup.command_timeout {
             builder = builder.with_command_timeout(timeout);
         }

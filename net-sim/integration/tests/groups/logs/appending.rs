@@ -72,7 +72,10 @@ fn an_offset_beyond_the_end_is_an_error() {
 fn an_oversized_message_is_rejected_and_uses_no_offset() {
     run(1, async |cluster| {
         let node = cluster.node("a");
-        let log = Log::<String>::builder(&node, LOG).online_writer().await?;
+        let log = Log::<String>::builder(&node, LOG)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let error = log.append("x".repeat(8 << 20)).await.unwrap_err();
         let is_too_long = matches!(error, LogError::Command(CommandError::TooLong { .. }));
         assert!(is_too_long, "{error}");
@@ -165,6 +168,7 @@ fn a_subscribed_consumer_has_a_position_before_its_first_message() {
 fn concurrent_appends_stay_in_order_under_backpressure() {
     run(1, async |cluster| {
         let log = Log::<String>::builder(&cluster.node("a"), LOG)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         // The first nine messages exhaust the budget of 64 MiB.

@@ -32,7 +32,8 @@ fn a_consumer_of_any_handle_receives_every_message_after_it_has_subscribed() {
         };
         let consume = async {
             let nodes = [cluster.node(OUTSIDER), cluster.node("b")];
-            let builder = |index: usize| Log::<u64>::builder(&nodes[index], LOG);
+            let builder =
+                |index: usize| Log::<u64>::builder(&nodes[index], LOG).with_config(in_memory());
             check(builder(0).consumer()).await;
             check(builder(0).client().await?.consumer()).await;
             let writer = builder(1).writer().await?;

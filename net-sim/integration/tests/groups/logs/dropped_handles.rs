@@ -14,8 +14,12 @@ type ShopPrices = Map<String, u64>;
 fn dropping_a_writer_does_not_discard_its_writes() {
     run(1, async |cluster| {
         let node = cluster.node("a");
-        let prices = || ShopPrices::builder(&node, "prices").online_writer();
-        let log = || Log::<u64>::builder(&node, LOG);
+        let prices = || {
+            ShopPrices::builder(&node, "prices")
+                .with_config(in_memory())
+                .online_writer()
+        };
+        let log = || Log::<u64>::builder(&node, LOG).with_config(in_memory());
         soon(prices()).await?.insert("bread".into(), 310).await?;
         log().writer().await?.append(7).await?;
         sleep(30 * SECOND).await;
@@ -34,9 +38,14 @@ fn dropping_a_writer_does_not_discard_its_writes() {
 fn all_other_members_end_with_their_handles() {
     run(2, async |cluster| {
         let server = cluster.node("a");
-        soon(ShopPrices::builder(&server, "prices").online_writer()).await?;
+        soon(
+            ShopPrices::builder(&server, "prices")
+                .with_config(in_memory())
+                .online_writer(),
+        )
+        .await?;
         let node = cluster.node("b");
-        let prices = || ShopPrices::builder(&node, "prices");
+        let prices = || ShopPrices::builder(&node, "prices").with_config(in_memory());
         let has_left = || until(|| node.groups().joined().is_empty());
 
         soon(prices().online_reader()).await?;
@@ -44,7 +53,12 @@ fn all_other_members_end_with_their_handles() {
         let without_vote = prices().with_config(in_memory().without_vote());
         soon(without_vote.online_writer()).await?;
         has_left().await;
-        soon(Leases::<u8>::builder(&node, "locks").online_writer()).await?;
+        soon(
+            Leases::<u8>::builder(&node, "locks")
+                .with_config(in_memory())
+                .online_writer(),
+        )
+        .await?;
         has_left().await;
         let absent = || ShopPrices::builder(&node, "absent").with_config(in_memory().join_only());
         absent().writer().await?;

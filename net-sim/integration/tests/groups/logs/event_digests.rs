@@ -74,7 +74,8 @@ impl StateMachine for Till {
 }
 
 async fn join(node: &Network, till: Till) -> Group<Till> {
-    let group = node.groups().with_key(KEY).with_state_machine(till).join();
+    let group = node.groups().with_key(KEY).with_storage(Storage::InMemory);
+    let group = group.with_state_machine(till).join();
     group.await.expect("the settings are valid")
 }
 

@@ -137,7 +137,12 @@ fn a_consumer_leaves_a_member_whose_reads_hang() {
 #[test]
 fn a_consumer_stays_with_a_source_that_is_idle_or_sends_a_large_message_slowly() {
     run(3, async |cluster| {
-        let open = async |node| Log::<String>::builder(&node, LOG).online_writer().await;
+        let open = async |node| {
+            Log::<String>::builder(&node, LOG)
+                .with_config(in_memory())
+                .online_writer()
+                .await
+        };
         let [log, _b, _c] = cluster.on_each(MEMBERS, open).await;
         let log = log?;
         let outsider = cluster.node(OUTSIDER);

@@ -6,13 +6,14 @@ use smalti_core::logs::{Appended, Log, LogError, LogRefusal};
 use smalti_core::streams::Start;
 
 use super::cluster::{OUTSIDER, run};
-use super::{receive, until};
+use super::{in_memory, receive, until};
 
 #[test]
 fn a_request_that_a_client_repeats_is_stored_once_with_its_key() {
     run(1, async |cluster| {
         let nodes = [cluster.node("a"), cluster.node(OUTSIDER)];
         let log = Log::<u64>::builder(&nodes[0], "log")
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let client = Log::<u64>::builder(&nodes[1], "log").client().await?;
@@ -46,7 +47,10 @@ fn a_request_that_a_client_repeats_is_stored_once_with_its_key() {
 fn the_position_of_a_filtered_consumer_passes_the_skipped_messages() {
     run(1, async |cluster| {
         let node = cluster.node("a");
-        let log = Log::<u64>::builder(&node, "log").online_writer().await?;
+        let log = Log::<u64>::builder(&node, "log")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         for (offset, key) in (0..).zip(["a", "ab", "b", "a", "b"]) {
             log.with_key(key).append(offset).await?;
         }

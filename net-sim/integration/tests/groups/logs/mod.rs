@@ -56,7 +56,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const YEAR_MICROS: i64 = 365 * 24 * 3_600 * 1_000_000;
 
 fn in_memory() -> CollectionConfig {
-    CollectionConfig::default()
+    CollectionConfig::default().with_storage(Storage::InMemory)
 }
 
 fn durable() -> CollectionConfig {

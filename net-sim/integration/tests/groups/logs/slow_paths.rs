@@ -1,13 +1,13 @@
 //! Operations whose limits must hold although a path is slow.
 
-use smalti_core::collections::{Cell, CollectionConfig, Map};
+use smalti_core::collections::{Cell, Map};
 use smalti_core::select;
 use smalti_sim::disk::DiskFaults;
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::sleep;
 
 use super::cluster::run;
-use super::{SECOND, durable, until};
+use super::{SECOND, durable, in_memory, until};
 
 #[test]
 fn a_slow_download_does_not_keep_other_groups_from_compacting() {
@@ -47,10 +47,11 @@ fn a_slow_download_does_not_keep_other_groups_from_compacting() {
 fn the_wait_for_a_group_counts_towards_the_command_timeout() {
     run(2, async |cluster| {
         let _leader = Cell::<u64>::builder(&cluster.node("a"), "cell")
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let timeout = 5 * SECOND;
-        let config = CollectionConfig::default().with_command_timeout(timeout);
+        let config = in_memory().with_command_timeout(timeout);
         let node = cluster.node("b");
         let builder = Cell::<u64>::builder(&node, "cell").with_config(config);
         let slow = LinkFaults::constant(SECOND / 5);

@@ -57,6 +57,7 @@ fn a_member_copies_a_large_message_over_a_slow_link_while_its_requests_time_out(
     run_with(3, compacting(ConsensusConfig::default()), async |cluster| {
         let open = async |node| {
             Log::<String>::builder(&node, "large")
+                .with_config(in_memory())
                 .online_writer()
                 .await
                 .unwrap()

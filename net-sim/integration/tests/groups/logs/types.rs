@@ -277,12 +277,16 @@ fn a_member_with_an_older_type_retains_unknown_fields() {
             id,
         };
         let new = Log::builder(&cluster.node("a"), LOG)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         new.append(order(0, true)).await?;
         new.append_once("shop", 0, order(1, true)).await?;
         let node = cluster.node("b");
-        let old = Log::builder(&node, LOG).online_writer().await?;
+        let old = Log::builder(&node, LOG)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         old.append(OldOrder { id: 2 }).await?;
         assert_eq!(new.read(2).await?, order(2, false));
         new.leave().await?;
@@ -317,7 +321,10 @@ fn a_consumer_with_a_newer_type_decodes_older_messages() {
     run(1, async |cluster| {
         let member = cluster.node("a");
         let outsider = cluster.node(OUTSIDER);
-        let log = Log::<Trade>::builder(&member, LOG).online_writer().await?;
+        let log = Log::<Trade>::builder(&member, LOG)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         log.append(Trade { price: 7 }).await?;
         let builder = Log::<NewerTrade>::builder(&outsider, LOG).consumer();
         let trade = soon(builder.start(Start::Offset(0)).build()?.recv()).await;

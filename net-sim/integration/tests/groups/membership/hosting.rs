@@ -5,7 +5,7 @@ use smalti_core::groups::{GroupKey, Retention, Stopped};
 use smalti_core::logs::Log;
 use smalti_core::tickets::{Ticket, TicketValidator};
 
-use super::{AnyTicket, HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run};
+use super::{AnyTicket, HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, in_memory, run};
 
 const ACME: &str = "tenant/acme";
 
@@ -13,9 +13,7 @@ const HOSTING: ShopSetup = ShopSetup {
     bootstrap: &["shop"],
     on_start: |network, _| {
         network.host::<Numbers>("tenant/", durable()).unwrap();
-        network
-            .host::<Numbers>("cache/", CollectionConfig::default())
-            .unwrap();
+        network.host::<Numbers>("cache/", in_memory()).unwrap();
         network
             .host_logs("audit/", durable(), Retention::default())
             .unwrap();
@@ -37,10 +35,7 @@ fn unopened_collections_and_logs_survive_the_replacement_of_all_machines() {
                 .await
                 .unwrap()
         };
-        let maps = [
-            (ACME, durable()),
-            ("cache/acme", CollectionConfig::default()),
-        ];
+        let maps = [(ACME, durable()), ("cache/acme", in_memory())];
         for (name, config) in maps.clone() {
             shop.open("shop-0", name, config)
                 .await
@@ -153,8 +148,11 @@ fn the_application_opens_a_hosted_collection_with_other_settings() {
         shop.sleep(5).await;
         let node = shop.node("shop-1");
         let open = async move {
-            let in_memory = Numbers::builder(&node, ACME).writer().await;
-            assert!(in_memory.is_err());
+            let volatile = Numbers::builder(&node, ACME)
+                .with_config(in_memory())
+                .writer()
+                .await;
+            assert!(volatile.is_err());
             let config = durable().with_command_timeout(super::seconds(5));
             let map = Numbers::builder(&node, ACME)
                 .with_config(config)

@@ -44,6 +44,10 @@ const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
+fn in_memory() -> CollectionConfig {
+    CollectionConfig::default().with_storage(Storage::InMemory)
+}
+
 fn durable() -> CollectionConfig {
     CollectionConfig::default().with_storage(Storage::Durable)
 }

@@ -1,12 +1,12 @@
 //! The handles and the hosts of a node share its members.
 
 use smalti_core::ErrorKind;
-use smalti_core::collections::{CollectionConfig, Map};
+use smalti_core::collections::Map;
 use smalti_core::groups::{ConsensusConfig, QueryError, Retention, Stopped};
 use smalti_core::logs::Log;
 use smalti_core::tickets::{Holder, TicketPredicate, TicketValidator};
 
-use super::{AnyTicket, HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, run, seconds};
+use super::{AnyTicket, HOSTS, Numbers, ORDERS, SHOP, ShopSetup, durable, in_memory, run, seconds};
 
 const ACME: &str = "tenant/acme";
 
@@ -21,7 +21,7 @@ const HOSTING: ShopSetup = ShopSetup {
 #[test]
 fn equal_validators_share_a_hosted_in_memory_map() {
     run(SHOP, async |shop| {
-        let config = || CollectionConfig::default().require_ticket(AnyTicket);
+        let config = || in_memory().require_ticket(AnyTicket);
         for host in HOSTS {
             shop.add_ticket(host);
             shop.node(host).host::<Numbers>("cache/", config()).unwrap();
@@ -200,8 +200,8 @@ fn a_validator_may_own_the_last_handle_of_another_map() {
         for name in ["revoked/1", "revoked/2"] {
             let revoked = shop.open("shop-0", name, durable()).await;
             let accepts = move |_: &[u8], _: &Holder<'_>| revoked.is_empty();
-            let config = CollectionConfig::default()
-                .require_ticket(TicketPredicate::new(AnyTicket.class(), accepts));
+            let config =
+                in_memory().require_ticket(TicketPredicate::new(AnyTicket.class(), accepts));
             maps.push(shop.open("shop-0", ACME, config).await);
         }
         let group = maps[0].group_id();

@@ -5,19 +5,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use smalti_core::ErrorKind;
 use smalti_core::admin::{Backup, Operation};
-use smalti_core::collections::CollectionConfig;
 use smalti_core::internal::OperationRefused;
 use smalti_sim::disk::{DiskFaults, FileDamage};
 
 use super::deletion::{FIVE, MEMBERS, join, open_tenant, operate};
-use super::{Shop, ShopSetup, durable, run};
+use super::{Shop, ShopSetup, durable, in_memory, run};
 
 /// Checks that the name opens empty in memory, and leaves that group again.
 async fn assert_opens_in_memory(shop: &Shop) {
     shop.sleep(2).await;
-    let map = shop
-        .open("shop-0", "tenant", CollectionConfig::default())
-        .await;
+    let map = shop.open("shop-0", "tenant", in_memory()).await;
     assert!(map.is_empty());
     shop.on("shop-0", async move { map.leave().await })
         .await
@@ -32,7 +29,7 @@ async fn delete(shop: &Shop) {
 
 /// Replaces the registration of a group that has no member left.
 async fn create(shop: &Shop) {
-    let map = join(shop, "shop-0", CollectionConfig::default()).await;
+    let map = join(shop, "shop-0", in_memory()).await;
     // The bootstrap peers remember a member for 60 s.
     shop.sleep(70).await;
     assert_eq!(map.status().generation, None);

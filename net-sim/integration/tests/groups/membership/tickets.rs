@@ -6,7 +6,9 @@ use smalti_core::admin::Backup;
 use smalti_core::collections::CollectionConfig;
 use smalti_core::tickets::{Ticket, TicketValidator};
 
-use super::{AnyTicket, HOSTS, Numbers, NumbersWriter, SHOP, Shop, ShopSetup, durable, run};
+use super::{
+    AnyTicket, HOSTS, Numbers, NumbersWriter, SHOP, Shop, ShopSetup, durable, in_memory, run,
+};
 
 const ACME: &str = "tenant/acme";
 
@@ -113,7 +115,7 @@ fn a_new_host_that_disagrees_is_not_ready() {
             let config = match replica.name() {
                 "shop-0" => guarded(),
                 "shop-1" => durable(),
-                _ => CollectionConfig::default().require_ticket(AnyTicket),
+                _ => in_memory().require_ticket(AnyTicket),
             };
             network.host::<Numbers>("tenant/", config).unwrap();
             None

@@ -122,7 +122,9 @@ pub(crate) async fn run(
     let log = log.online_writer().await?;
     let map = Table::builder(network, "map").with_config(durable().require_ticket(validator()));
     let map = map.online_writer().await?;
-    let cache = Table::builder(network, "cache").online_writer().await?;
+    let in_memory = CollectionConfig::default().with_storage(Storage::InMemory);
+    let cache = Table::builder(network, "cache").with_config(in_memory);
+    let cache = cache.online_writer().await?;
     let leases = Leases::<u64, Bytes>::builder(network, "leases").with_config(durable());
     let leases = leases.online_writer().await?;
     let _handler = Echo::handler(network).serve(|value, _| async move { Ok(value) })?;

@@ -11,7 +11,7 @@ use smalti_sim::{sleep, timeout};
 use tokio::sync::Mutex;
 
 use super::super::cluster::{LogCluster, MEMBERS, OUTSIDER, run};
-use super::super::{SECOND, durable, until};
+use super::super::{SECOND, durable, in_memory, until};
 use super::MAP;
 
 type Blobs = Map<u32, Bytes>;
@@ -33,6 +33,7 @@ fn limit_bandwidth(cluster: &LogCluster, members: &[&str]) {
 async fn open_blobs(cluster: &LogCluster) -> [MapWriter<u32, Bytes>; 3] {
     let open = async |node| {
         let map = Blobs::builder(&node, MAP)
+            .with_config(in_memory())
             .online_writer()
             .await
             .expect("the map should open");
@@ -98,7 +99,10 @@ async fn assert_not_delayed<T>(
 fn short_reads_wait_neither_for_large_writes_nor_for_large_results() {
     run(1, async |cluster| {
         let member = cluster.node("a");
-        let map = Blobs::builder(&member, MAP).online_writer().await?;
+        let map = Blobs::builder(&member, MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         limit_bandwidth(cluster, &["a"]);
         let node = cluster.node(OUTSIDER);
         let client = Blobs::builder(&node, MAP).client().await?;
@@ -133,6 +137,7 @@ pub(in super::super) fn a_short_message_does_not_wait_for_the_turns_of_large_one
     run(1, async |cluster| {
         let member = cluster.node("a");
         let log = Log::<Bytes>::builder(&member, "blobs")
+            .with_config(in_memory())
             .online_writer()
             .await?;
         log.append(blob(1)).await?;
@@ -175,7 +180,10 @@ fn a_short_message_does_not_wait_for_the_disk_reads_of_large_ones() {
 pub(in super::super) fn a_short_change_does_not_wait_for_long_ones() {
     run(1, async |cluster| {
         let member = cluster.node("a");
-        let map = Blobs::builder(&member, MAP).online_writer().await?;
+        let map = Blobs::builder(&member, MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         limit_bandwidth(cluster, &["a"]);
         let node = cluster.node(OUTSIDER);
         let client = Blobs::builder(&node, MAP).client().await?;

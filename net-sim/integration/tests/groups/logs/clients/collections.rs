@@ -63,13 +63,17 @@ fn a_client_uses_each_kind_of_collection() {
     run(1, async |cluster| {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
-        let _set = Set::<u8>::builder(&member, "set").online_writer().await?;
+        let _set = Set::<u8>::builder(&member, "set")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let set = Set::<u8>::builder(&node, "set").client().await?;
         set.extend([3, 1, 2]).await?;
         assert!(set.contains(&3).await? && !set.contains(&4).await?);
         assert_eq!(set.range(2.., 10).await?.result, [2, 3]);
 
         let _list = collections::Vec::<u8>::builder(&member, "list")
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let list = collections::Vec::<u8>::builder(&node, "list")
@@ -83,20 +87,29 @@ fn a_client_uses_each_kind_of_collection() {
         assert!(error.to_string().contains("consumer group"), "{error}");
         assert_eq!(list.range(1..9).await?.result, [6, 7]);
 
-        let _cell = Cell::<u8>::builder(&member, "cell").online_writer().await?;
+        let _cell = Cell::<u8>::builder(&member, "cell")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let cell = Cell::<u8>::builder(&node, "cell").client().await?;
         assert_eq!(cell.get().await?, None);
         cell.write(8).await?;
         assert_eq!(cell.get().await?, Some(8));
 
-        let _once = Once::<u8>::builder(&member, "once").online_writer().await?;
+        let _once = Once::<u8>::builder(&member, "once")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let once = Once::<u8>::builder(&node, "once").client().await?;
         assert_eq!(once.get().await?, None);
         assert!(once.write(9).await?.is_ok());
         assert_eq!(once.get().await?, Some(9));
 
         type Queue = PriorityQueue<u8, u8, String>;
-        let _queue = Queue::builder(&member, "queue").online_writer().await?;
+        let _queue = Queue::builder(&member, "queue")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let queue = Queue::builder(&node, "queue").client().await?;
         queue.insert(1, 2, "job".into()).await?;
         assert_eq!(queue.get(&2).await?.as_deref(), Some("job"));
@@ -305,7 +318,10 @@ fn a_client_with_another_key_type_cannot_stop_the_members() {
 fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
     run(1, async |cluster| {
         let nodes = [cluster.node("a"), cluster.node(OUTSIDER)];
-        let map = Prices::builder(&nodes[0], MAP).online_writer().await?;
+        let map = Prices::builder(&nodes[0], MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let client = Prices::builder(&nodes[1], MAP).client().await?;
         let mut watches = [
             map.watch_range(Prefix("a"), None),
@@ -315,7 +331,10 @@ fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
         let unchanged = map.remove("absent".into()).await?.version;
         map.insert("a".into(), 2).await?;
         let unrelated = map.insert("b".into(), 3).await?.version;
-        let other = Prices::builder(&nodes[0], "other").online_writer().await?;
+        let other = Prices::builder(&nodes[0], "other")
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let foreign = other.insert("a".into(), 4).await?.version;
         for watch in &mut watches {
             for (value, version) in [(1, unchanged), (2, unrelated)] {
@@ -341,7 +360,10 @@ fn the_watches_of_members_and_clients_are_read_up_to_a_version() {
 fn watches_that_were_read_up_to_a_version_are_not_lagged_by_other_keys() {
     run(1, async |cluster| {
         let nodes = [cluster.node("a"), cluster.node(OUTSIDER)];
-        let map = Prices::builder(&nodes[0], MAP).online_writer().await?;
+        let map = Prices::builder(&nodes[0], MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let client = Prices::builder(&nodes[1], MAP).client().await?;
         let mut watches = [
             map.watch_range(Prefix("a"), None),
@@ -373,7 +395,10 @@ fn members_and_clients_have_the_same_operations_on_ranges() {
     run(1, async |cluster| {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
-        let map = Prices::builder(&member, MAP).online_writer().await?;
+        let map = Prices::builder(&member, MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         let client = Prices::builder(&node, MAP).client().await?;
         let keys = ["a", "a/", "a/x", "a/y", "a0", "b"];
         let since = map.extend(keys.map(|key| (key.into(), 1))).await?.version;
@@ -419,6 +444,7 @@ fn a_large_read_on_a_slow_path_neither_times_out_nor_delays_writes() {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
         let map = Map::<u8, String>::builder(&member, MAP)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         map.insert(0, "x".repeat(5 << 20)).await?;

@@ -5,13 +5,15 @@ use std::marker::PhantomData;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smalti_core::collections::Map;
-use smalti_core::groups::{ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine};
+use smalti_core::groups::{
+    ApplyContext, ConsensusConfig, GroupKey, Serialized, StateMachine, Storage,
+};
 use smalti_core::leases::Leases;
 use smalti_core::primitives::UniqueId;
 use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
-use super::super::{SECOND, until};
+use super::super::{SECOND, in_memory, until};
 use super::{MAP, open_prices, prices_client};
 
 #[cfg(feature = "long")]
@@ -24,6 +26,7 @@ fn a_client_on_a_slow_path_receives_more_results_than_its_budget() {
     run(3, async |cluster| {
         let open = async |node| {
             Map::<u32, Bytes>::builder(&node, MAP)
+                .with_config(in_memory())
                 .online_writer()
                 .await
                 .unwrap()
@@ -76,8 +79,14 @@ fn a_client_watches_and_removes_a_value_that_the_members_cannot_decode() {
     run(1, async |cluster| {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
-        let map = Map::<u8, u8>::builder(&member, MAP).online_writer().await?;
-        let canary = Map::<u8, u64>::builder(&node, MAP).online_writer().await?;
+        let map = Map::<u8, u8>::builder(&member, MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
+        let canary = Map::<u8, u64>::builder(&node, MAP)
+            .with_config(in_memory())
+            .online_writer()
+            .await?;
         canary.insert(1, 1_000).await?;
         until(|| map.status().undecodable_values == 1).await;
         assert_eq!(member.metrics().read().not_ready(), None);
@@ -99,6 +108,7 @@ fn a_lock_waits_through_a_lost_quorum() {
     run(3, async |cluster| {
         let open = async |node| {
             let locks = Leases::<u8>::builder(&node, "locks")
+                .with_config(in_memory())
                 .online_writer()
                 .await
                 .unwrap();
@@ -164,6 +174,7 @@ pub(in super::super) fn assert_older_members_are_protected(config: ConsensusConf
                 .node(host)
                 .groups()
                 .with_key(GroupKey::named("account"))
+                .with_storage(Storage::InMemory)
         };
         let new = builder("a").with_state_machine(Account::<Deposit, 2>(PhantomData));
         let new = new.join().await?;

@@ -236,6 +236,7 @@ fn a_query_that_panics_stops_no_member() {
                 .node(host)
                 .groups()
                 .with_key(KEY)
+                .with_storage(Storage::InMemory)
                 .with_state_machine(Divider)
         };
         let _member = builder("a").serve_queries().join().await?;

@@ -11,7 +11,7 @@ use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
-use super::super::{SECOND, until};
+use super::super::{SECOND, in_memory, until};
 use super::{MAP, Prices, open_prices, prices_client};
 
 fn increment(count: Option<u64>) -> Option<u64> {
@@ -93,6 +93,7 @@ fn an_update_compares_bytes_and_gives_only_a_new_key_its_ttl() {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
         let map = Map::<u8, Readings>::builder(&member, MAP)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let client = Map::<u8, Readings>::builder(&node, MAP).client().await?;

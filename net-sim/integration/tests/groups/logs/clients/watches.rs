@@ -16,8 +16,8 @@ use smalti_core::collections::{Map, Watch};
 use smalti_core::groups::{ConsensusConfig, QueryError};
 use smalti_sim::{sleep, timeout};
 
-use super::super::SECOND;
 use super::super::cluster::{MEMBERS, OUTSIDER, run, run_with};
+use super::super::{SECOND, in_memory};
 use super::collections::inserted;
 use super::{MAP, Prices, open_prices};
 
@@ -48,6 +48,7 @@ fn ten_thousand_idle_watches_at_most_double_the_cost_of_a_write() {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
         let map = Map::<CountedKey, u8>::builder(&member, MAP)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let client = Map::<CountedKey, u8>::builder(&node, MAP).client().await?;
@@ -103,6 +104,7 @@ fn the_limit_of_watches_affects_neither_reads_nor_earlier_watches() {
         let member = cluster.node("a");
         let node = cluster.node(OUTSIDER);
         let _map = Map::<u32, u8>::builder(&member, MAP)
+            .with_config(in_memory())
             .online_writer()
             .await?;
         let client = Map::<u32, u8>::builder(&node, MAP).client().await?;
