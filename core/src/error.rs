@@ -138,6 +138,7 @@ classify! {
     for<C> type CommandError<C> {
         Self::Unencodable { .. } | Self::TooLong { .. } => InvalidInput,
         Self::IncompatibleVersion { .. } | Self::Refused(_) | Self::Undecodable(_) => Incompatible,
+        Self::UnknownFields { .. } => Incompatible,
         Self::Busy(_) => Busy,
         Self::DiskFull(_) => LimitExceeded,
         Self::ReadOnly(_) => PermissionDenied,
@@ -227,7 +228,7 @@ classify! {
     for<C> type WriteError<C> {
         Self::Command(error) => error.kind(),
         Self::OutOfBounds(_) | Self::ConditionFailed { .. } => FailedPrecondition,
-        Self::IncompatibleKey(_) | Self::Undecodable(_) => Incompatible,
+        Self::IncompatibleKey(_) | Self::Undecodable(_) | Self::UnknownFields(_) => Incompatible,
         Self::Unordered | Self::ResultsTooLong => InvalidInput,
     }
     /// A result of `false` also covers generations that were later discarded. The only

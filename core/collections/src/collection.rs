@@ -24,6 +24,10 @@ use super::contents::{AnyChange, Contents};
 /// as the writer's type. They match if they have the same encoding, so `NaN` matches itself. They
 /// also match if they are equal according to `PartialEq` and their encodings differ only in order.
 ///
+/// If a matching value has data that the writer's type would drop, such as a field of a newer
+/// version, the write fails with [`UnknownFields`](crate::UnknownFields). This also applies to a
+/// removal, and to `update`. An unknown field that is `None` is harmless.
+///
 /// # Examples
 /// ```
 /// # mod smalti { pub mod collections { pub use smalti_collections::*; } }

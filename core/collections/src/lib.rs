@@ -25,6 +25,7 @@
 //! | `machine` | The state machine, which applies commands and records changes |
 //! | `command` | Batches of operations, and their outcomes |
 //! | `operations` | Builds commands from a writer's operations |
+//! | `unknown_fields` | Protects the fields that a writer's type does not know |
 //! | `caller` | Per-command state about the writer |
 //! | `reply` | Decodes the results of operations |
 //! | `history` | A bounded buffer of recent changes |
@@ -50,6 +51,7 @@ pub mod remote;
 pub mod reply;
 pub mod sessions;
 mod snapshot;
+mod unknown_fields;
 pub mod value;
 mod watches;
 
@@ -64,7 +66,8 @@ pub use element::AnyKey;
 pub use export::{ALL_KEYS, ChangeKind, KeyRange, Row};
 pub use history::{ChangeCollector, History, HistoryEntry};
 pub use machine::CollectionMachine;
-pub use operations::Operations;
+pub use operations::{ConditionError, Operations};
 pub use snapshot::{FrozenContents, collection};
+pub use unknown_fields::{OnUnknownFields, UnknownFields};
 pub use value::{AnyValue, ExpectedValue, UndecodableValue};
 pub use watches::{Published, WatchId, WatchItem, WatchTable, WatcherId, WatcherKind};

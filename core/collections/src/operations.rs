@@ -10,6 +10,7 @@ use super::codec::{ElementEncodeError, Encode, Encoder};
 use super::command::{Command, Condition, OnMismatch, Outcome, Response};
 use super::element::{AnyKey, Element, ErasedElement, Plain};
 use super::snapshot::FrozenContents;
+use super::unknown_fields::{OnUnknownFields, UnknownFields};
 use super::value::{UndecodableValue, is_match};
 
 /// The encoded operations of a `Batch`.
@@ -36,6 +37,15 @@ pub(crate) struct BatchSummary {
     /// The number of operations that add no data.
     pub(crate) removals: u32,
     pub(crate) expectations: Vec<Expectation>,
+}
+
+/// The reason why a writer cannot evaluate a condition. The command has had no effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConditionError {
+    /// The writer's type cannot decode the stored value.
+    Undecodable(UndecodableValue),
+    /// The stored value matches, but the writer's type decodes only a part of it.
+    UnknownFields(UnknownFields),
 }
 
 /// The writer's side of a [`Condition`].
@@ -171,7 +181,11 @@ impl Operations {
 
     /// Adopts the bytes of each value in the local replica that matches an expected value. This
     /// saves a round trip. `replica` is called only if there is such a condition.
-    pub fn resolve_locally(&mut self, replica: impl FnOnce() -> FrozenContents) {
+    pub fn resolve_locally(
+        &mut self,
+        on_unknown: OnUnknownFields,
+        replica: impl FnOnce() -> FrozenContents,
+    ) {
         let replica = std::cell::LazyCell::new(replica);
         for expected in &mut self.summary.expectations {
             if expected.is_reported || expected.value.is_plain() {
@@ -180,11 +194,13 @@ impl Operations {
             // If the key's `Ord` panics, the members will reject the command.
             let lookup = AssertUnwindSafe(|| replica.contents.value(expected.key.as_ref()));
             if let Ok(Some(stored)) = catch_unwind(lookup) {
-                let is_equivalent = !stored.is_written_as(&expected.bytes)
-                    && stored
-                        .decoded()
-                        .is_ok_and(|stored| expected.matches(stored));
-                expected.stored = is_equivalent.then(|| stored.to_bytes());
+                let equivalent = stored.decoded().ok().filter(|decoded| {
+                    !stored.is_written_as(&expected.bytes) && expected.matches(*decoded)
+                });
+                // The replica may be stale, so only a value that the members report fails a write.
+                expected.stored = equivalent.and_then(|decoded| {
+                    Some(stored.to_bytes()).filter(|bytes| on_unknown.accepts(bytes, decoded))
+                });
             }
         }
     }
@@ -192,8 +208,13 @@ impl Operations {
     /// Compares the reported values with the expected ones, and returns the resulting outcome.
     ///
     /// # Errors
-    /// Fails if the local type cannot decode a reported value. The command has had no effect.
-    pub fn resolve(&mut self, response: Response) -> Result<Outcome, UndecodableValue> {
+    /// Fails if the local type cannot decode a reported value, or if `on_unknown` rejects one that
+    /// matches. The command has had no effect.
+    pub fn resolve(
+        &mut self,
+        on_unknown: OnUnknownFields,
+        response: Response,
+    ) -> Result<Outcome, ConditionError> {
         let mut outcome = response.outcome;
         let mut has_matched = false;
         for (index, bytes) in response.mismatches {
@@ -201,10 +222,16 @@ impl Operations {
                 return Ok(Outcome::Malformed);
             };
             let stored = expected.value.element().decode_other(&bytes);
-            let stored =
-                stored.map_err(|cause| UndecodableValue::new(expected.key.as_ref(), cause))?;
+            let stored = stored.map_err(|cause| {
+                ConditionError::Undecodable(UndecodableValue::new(expected.key.as_ref(), cause))
+            })?;
             expected.is_reported = true;
             if expected.matches(&*stored) {
+                // A mismatch would make the caller retry forever with the same expected value.
+                if !on_unknown.accepts(&bytes, &*stored) {
+                    let value = UnknownFields::new(expected.key.as_ref());
+                    return Err(ConditionError::UnknownFields(value));
+                }
                 expected.stored = Some(bytes);
                 has_matched = true;
                 outcome = Outcome::Resubmit;

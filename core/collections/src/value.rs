@@ -256,11 +256,16 @@ impl UndecodableValue {
     #[doc(hidden)]
     #[must_use]
     pub fn new(key: Option<&AnyKey>, cause: DecodeError) -> Self {
-        let key = key.filter(|key| **key != AnyKey::UNIT);
-        let bytes = key.and_then(|key| encoding(key.element()).ok());
-        let key = bytes.map(|bytes| text::escape(&value::to_json(&bytes)));
+        let key = key_text(key);
         Self { key, cause }
     }
+}
+
+/// Returns a key as JSON of a bounded length for an error, or `None` for the key of a cell.
+pub(crate) fn key_text(key: Option<&AnyKey>) -> Option<String> {
+    let key = key.filter(|key| **key != AnyKey::UNIT)?;
+    let bytes = encoding(key.element()).ok()?;
+    Some(text::escape(&value::to_json(&bytes)))
 }
 
 impl fmt::Display for UndecodableValue {

@@ -3,11 +3,13 @@
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
+use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::value::EncodeError;
 use smalti_collections::remote::{CollectionQuery, CollectionReply};
-use smalti_collections::{Command, ElementEncodeError, Operations, Outcome};
+use smalti_collections::{Command, ElementEncodeError, OnUnknownFields, Operations, Outcome};
 
+use super::config::CollectionConfig;
 use super::error::WriteError;
 use super::member::MemberShared;
 use crate::collections::kinds::{Batch, Results};
@@ -25,8 +27,10 @@ pub(crate) type QueryReplies = Result<Queried<Vec<CollectionReply>>, QueryError>
 /// A node's use of a collection, either as a member or as a client. It counts as a handle.
 pub(crate) struct CollectionAccess {
     pub(crate) access: GroupAccess,
-    /// See [`CollectionConfig::with_version`](super::CollectionConfig::with_version).
+    /// See [`CollectionConfig::with_version`].
     application_version: u32,
+    /// See [`CollectionConfig::drop_unknown_fields`].
+    pub(super) on_unknown_fields: OnUnknownFields,
     /// The replica of a member.
     replica: Option<Arc<MemberShared>>,
     /// The queued updates of a map, whose type depends on its elements.
@@ -36,12 +40,13 @@ pub(crate) struct CollectionAccess {
 impl CollectionAccess {
     pub(super) fn new(
         access: GroupAccess,
-        application_version: u32,
+        config: &CollectionConfig,
         replica: Option<Arc<MemberShared>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             access,
-            application_version,
+            application_version: config.version,
+            on_unknown_fields: config.on_unknown_fields,
             replica,
             updates: OnceLock::new(),
         })
@@ -113,10 +118,15 @@ impl CollectionAccess {
                 replica.snapshot.view().complete()?;
             }
         }
+        let on_unknown = if mutant!(self.access.groups.default_config(), LossyConditionAccepted) {
+            OnUnknownFields::Drop
+        } else {
+            self.on_unknown_fields
+        };
         let error = loop {
             let mut unverified_keys = None;
             if let Some(replica) = &self.replica {
-                operations.resolve_locally(|| replica.snapshot.view().into_current());
+                operations.resolve_locally(on_unknown, || replica.snapshot.view().into_current());
                 unverified_keys = replica.snapshot.unverified_keys();
             }
             let command = operations.command(self.application_version, unverified_keys);
@@ -131,7 +141,7 @@ impl CollectionAccess {
                 Err(CommandError::OutputLost) if !is_unconditional => break CommandError::Unknown,
                 Err(error) => break error.map(drop),
             };
-            return match operations.resolve(output)? {
+            return match operations.resolve(on_unknown, output)? {
                 Outcome::Applied(replies) => {
                     let output = Results::new(replies);
                     Ok(Executed { version, output })

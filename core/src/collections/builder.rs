@@ -68,7 +68,7 @@ impl<C: Collection> Replicated for C {
                 .group(groups, C::KIND, builder.name)?
                 .connect()
                 .await?;
-            let access = CollectionAccess::new(GroupAccess::client(&gateway), config.version, None);
+            let access = CollectionAccess::new(GroupAccess::client(&gateway), &config, None);
             Ok(Writer::with(access, gateway))
         })
     }

@@ -3,6 +3,7 @@
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, GroupId, StoreId};
 use smalti_base::time::Duration;
+use smalti_collections::OnUnknownFields;
 use smalti_consensus::config::{Config, LeadershipPreference};
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
@@ -48,6 +49,7 @@ pub struct CollectionConfig {
     pub(super) join_only: bool,
     counts_downtime: bool,
     pub(crate) version: u32,
+    pub(super) on_unknown_fields: OnUnknownFields,
 }
 
 impl Default for CollectionConfig {
@@ -66,6 +68,7 @@ impl Default for CollectionConfig {
             join_only: false,
             counts_downtime: false,
             version: 0,
+            on_unknown_fields: OnUnknownFields::Fail,
         }
     }
 }
@@ -156,6 +159,29 @@ impl CollectionConfig {
     #[must_use]
     pub const fn with_version(mut self, version: u32) -> Self {
         self.version = version;
+        self
+    }
+
+    /// Lets conditional writes erase the parts of a stored value that this node's type lacks.
+    ///
+    /// By default, `update`, `compare_exchange` and the conditions of a batch fail with
+    /// [`UnknownFields`](super::UnknownFields) if the type decodes the value only in part. Set this
+    /// option in a release that has removed a field, or renamed one with `#[serde(alias)]`.
+    /// **The writes then also erase the fields that a newer release has added.**
+    ///
+    /// The option applies only to the handles that are opened with this configuration, and has no
+    /// effect on logs or leases.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::collections::CollectionConfig;
+    ///
+    /// // This release removes a field that the stored values still have.
+    /// let config = CollectionConfig::default().drop_unknown_fields();
+    /// ```
+    #[must_use]
+    pub const fn drop_unknown_fields(mut self) -> Self {
+        self.on_unknown_fields = OnUnknownFields::Drop;
         self
     }
 

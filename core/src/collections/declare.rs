@@ -181,6 +181,7 @@ pub type ConsumerOf<D> = Consumer<<D as StreamDef>::Datum>;
 /// | `consensus: CONFIG` | [`with_consensus_config`](CollectionConfig::with_consensus_config) |
 /// | `without_vote` | [`without_vote`](CollectionConfig::without_vote) |
 /// | `join_only` | [`join_only`](CollectionConfig::join_only) |
+/// | `drop_unknown_fields` | [`drop_unknown_fields`](CollectionConfig::drop_unknown_fields) |
 /// | `secret: KEY` | [`with_secret`](CollectionConfig::with_secret) |
 /// | `write_secret: KEY` | [`with_write_secret`](CollectionConfig::with_write_secret) |
 /// | `write_verifier: VERIFIER` | [`with_write_verifier`](CollectionConfig::with_write_verifier) |
@@ -263,6 +264,7 @@ macro_rules! collection {
     (@option $config:ident, in_memory) => { $config.with_storage($crate::groups::Storage::InMemory) };
     (@option $config:ident, without_vote) => { $config.without_vote() };
     (@option $config:ident, join_only) => { $config.join_only() };
+    (@option $config:ident, drop_unknown_fields) => { $config.drop_unknown_fields() };
     (@option $config:ident, consensus: $value:expr) => { $config.with_consensus_config($value) };
     (@option $config:ident, secret: $value:expr) => { $config.with_secret($value) };
     (@option $config:ident, write_secret: $value:expr) => { $config.with_write_secret($value) };

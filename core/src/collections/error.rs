@@ -4,7 +4,9 @@ use std::fmt;
 
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::value::DecodeError;
-use smalti_collections::{OutOfBounds, RESULTS_LEN_MAX, UndecodableValue};
+use smalti_collections::{
+    ConditionError, OutOfBounds, RESULTS_LEN_MAX, UndecodableValue, UnknownFields,
+};
 
 use crate::collections::kinds::Batch;
 use crate::groups::CommandError;
@@ -58,6 +60,9 @@ pub enum WriteError<C> {
         /// The zero-based index of the condition among the operations of the batch.
         operation: u32,
     },
+    /// A stored value matches its condition, but has data that the local type would drop, such as a
+    /// field of a newer version. Nothing was changed.
+    UnknownFields(UnknownFields),
 }
 
 impl<C> WriteError<C> {
@@ -94,6 +99,7 @@ impl WriteError<()> {
             Self::OutOfBounds(error) => WriteError::OutOfBounds(error),
             Self::IncompatibleKey(error) => WriteError::IncompatibleKey(error),
             Self::Undecodable(error) => WriteError::Undecodable(error),
+            Self::UnknownFields(error) => WriteError::UnknownFields(error),
             Self::Unordered => WriteError::Unordered,
             Self::ResultsTooLong => WriteError::ResultsTooLong,
             Self::ConditionFailed { operation } => WriteError::ConditionFailed { operation },
@@ -113,6 +119,15 @@ impl<C> From<UndecodableValue> for WriteError<C> {
     }
 }
 
+impl<C> From<ConditionError> for WriteError<C> {
+    fn from(error: ConditionError) -> Self {
+        match error {
+            ConditionError::Undecodable(value) => Self::Undecodable(value),
+            ConditionError::UnknownFields(value) => Self::UnknownFields(value),
+        }
+    }
+}
+
 impl<C> fmt::Display for WriteError<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -120,6 +135,7 @@ impl<C> fmt::Display for WriteError<C> {
             Self::OutOfBounds(error) => error.fmt(f),
             Self::IncompatibleKey(error) => incompatible_key(error).fmt(f),
             Self::Undecodable(error) => error.fmt(f),
+            Self::UnknownFields(error) => error.fmt(f),
             Self::Unordered => f.write_str(
                 "the keys or priorities cannot be ordered: their `Ord` implementation panics, or \
                  one does not equal itself; nothing was changed",

@@ -273,9 +273,9 @@ impl<C: Collection, A> Writer<C, A> {
     ///
     /// # Errors
     /// Fails without effect if a condition does not hold, an index is out of bounds, the batch or
-    /// its results are too large, or an element cannot be encoded or ordered. After a timeout or a
-    /// stop, the batch may have been applied. [`WriteError::may_have_applied`] distinguishes these
-    /// cases.
+    /// its results are too large, an element cannot be encoded or ordered, or a compared value has
+    /// [unknown fields](WriteError::UnknownFields). After a timeout or a stop, the batch may have
+    /// been applied. [`WriteError::may_have_applied`] distinguishes these cases.
     ///
     /// # Cancel safety
     /// If the future is dropped, the whole batch may still be applied, at most once.

@@ -105,7 +105,7 @@ pub use set::{SetClient, SetReader, SetWriter};
 pub use smalti_base::id::StoreId;
 pub use smalti_collections::{
     Collection, Inserted, Key, MapChange, OutOfBounds, QueueChange, SetChange, UndecodableValue,
-    Value, VecChange,
+    UnknownFields, Value, VecChange,
 };
 pub use smalti_consensus::ids::Version;
 pub use vec::{VecClient, VecReader, VecWriter};

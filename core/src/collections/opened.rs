@@ -218,7 +218,7 @@ impl OpenCollection {
         match collection.join(id, group, &shared, &config, !writes).await {
             Ok((group, access, shared)) => Ok(Self {
                 id,
-                access: CollectionAccess::new(access, config.version, Some(shared.clone())),
+                access: CollectionAccess::new(access, &config, Some(shared.clone())),
                 group,
                 shared,
             }),

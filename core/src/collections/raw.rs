@@ -15,6 +15,7 @@ use smalti_consensus::ids::Version;
 
 use super::Batch;
 use super::access::CollectionAccess;
+use super::config::CollectionConfig;
 use super::error::WriteError;
 use super::export::CollectionKind;
 use super::watch::Watch;
@@ -35,7 +36,8 @@ impl RawClient {
     #[must_use]
     pub fn new(gateway: &Gateway) -> Option<Self> {
         let kind = CollectionKind::of(gateway.signature())?;
-        let access = CollectionAccess::new(GroupAccess::client(gateway), 0, None);
+        let config = CollectionConfig::default();
+        let access = CollectionAccess::new(GroupAccess::client(gateway), &config, None);
         Some(Self { access, kind })
     }
 

@@ -12,7 +12,9 @@ use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::value::{self, EncodeError};
-use smalti_collections::{AnyKey, AnyValue, ExpectedValue, Key, MapOperation, Value};
+use smalti_collections::{
+    AnyKey, AnyValue, ExpectedValue, Key, MapOperation, UnknownFields, Value,
+};
 
 use super::access::CollectionAccess;
 use super::client::decode;
@@ -66,6 +68,9 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// - [`CommandError::TooLong`] if the old and the new value together exceed 8 MiB.
     /// - [`CommandError::Unencodable`] if the key or the new value cannot be stored, or if this
     ///   node cannot decode the current value.
+    /// - [`CommandError::UnknownFields`] if the current value has data that `V` would drop, such as
+    ///   a field of a newer version. `update` is not called with such a value, so it can neither
+    ///   change nor remove it.
     /// - The errors of [`Group::execute`](crate::Group::execute).
     ///
     /// # Panics
@@ -227,6 +232,22 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         update.reply.is_closed() && !mutant!(config, CancelledUpdateSubmitted)
     }
 
+    /// Decodes the `stored` value, and checks that an update would erase no part of it.
+    fn decode_whole(&self, key: &K, stored: Option<&Bytes>) -> Result<Option<V>, CommandError<()>> {
+        let Some(bytes) = stored else { return Ok(None) };
+        let decoded = decode::<V>(Some(bytes)).map_err(not_read)?;
+        if self.access.on_unknown_fields.accepts(bytes, &decoded)
+            || mutant!(
+                self.access.access.groups.default_config(),
+                LossyUpdateWritten
+            )
+        {
+            return Ok(Some(decoded));
+        }
+        let value = UnknownFields::new(Some(&AnyKey::new(key.clone())));
+        Err(CommandError::UnknownFields { command: (), value })
+    }
+
     /// Tries to apply the first `updates` to the `stored` value, and ends them if that succeeds.
     /// Returns the value that is stored afterwards.
     async fn attempt(
@@ -235,8 +256,15 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
         stored: Option<Bytes>,
         updates: &mut Vec<QueuedUpdate<V>>,
     ) -> Result<Option<Bytes>, CommandError<()>> {
-        let current = stored.as_ref().map(|bytes| decode::<V>(Some(bytes)));
-        let current = current.transpose().map_err(not_read)?;
+        let current = match self.decode_whole(key, stored.as_ref()) {
+            // The value may have been replaced since it was read, and this error is permanent.
+            Err(CommandError::UnknownFields { .. }) => {
+                let latest = self.access.stored(ReadMode::Strong, key).await;
+                let latest = latest.map_err(not_read)?;
+                return self.decode_whole(key, latest.as_ref()).map(|_| latest);
+            }
+            current => current?,
+        };
         let mut values = Vec::<Option<V>>::new();
         let mut ttl = None;
         for mut update in std::mem::take(updates) {

@@ -6,6 +6,7 @@ use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::PeerId;
 use smalti_base::text::DisplayText;
 use smalti_base::value::{DecodeError, EncodeError};
+use smalti_collections::UnknownFields;
 use smalti_consensus::application::{StateRefusal, VersionLimit};
 use smalti_consensus::clients::WATCHES_MAX;
 use smalti_consensus::driver::{ReadError, StopReason};
@@ -158,6 +159,14 @@ pub enum CommandError<C> {
     /// The command was applied exactly once, but its output cannot be encoded. The string names the
     /// type and the reason.
     UnencodableOutput(DisplayText),
+    /// The [`update`](crate::collections::Writer::update) of a map has found a value with data that
+    /// the local type would drop, such as a field of a newer version. It was not applied.
+    UnknownFields {
+        /// The command.
+        command: C,
+        /// The affected value.
+        value: UnknownFields,
+    },
 }
 
 impl CommandError<()> {
@@ -203,6 +212,7 @@ impl<C> CommandError<C> {
             | Self::TimedOut(command)
             | Self::Discarded { command, .. }
             | Self::Stopped { command, .. }
+            | Self::UnknownFields { command, .. }
             | Self::Refused(command) => Some(command),
             Self::Unknown
             | Self::OutputLost
@@ -261,6 +271,10 @@ impl<C> CommandError<C> {
             Self::OutputLost => CommandError::OutputLost,
             Self::Undecodable(error) => CommandError::Undecodable(error),
             Self::UnencodableOutput(reason) => CommandError::UnencodableOutput(reason),
+            Self::UnknownFields { command, value } => CommandError::UnknownFields {
+                command: change(command),
+                value,
+            },
         }
     }
 }
@@ -327,6 +341,7 @@ impl<C> fmt::Display for CommandError<C> {
             Self::OutputLost => {
                 f.write_str("the command was applied, but its output is no longer retained")
             }
+            Self::UnknownFields { value, .. } => write!(f, "{value}"),
             Self::UnencodableOutput(reason) => write!(
                 f,
                 "the command was applied, but its output is unavailable: {reason}"

@@ -224,7 +224,9 @@ struct TradingState {
 
 /// Raises a shared price and updates a per-host entry until the script ends the test.
 async fn trade<P: Price>(network: Network, host: usize, board: Rc<TradingState>) -> AppResult {
-    let config = CollectionConfig::default().with_storage(Storage::Durable);
+    // Otherwise, the old version could not raise a price that has a currency.
+    let config = CollectionConfig::default().drop_unknown_fields();
+    let config = config.with_storage(Storage::Durable);
     let prices = Map::<String, P>::builder(&network, ID)
         .with_config(config)
         .online_writer()

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use smalti_base::{Mutant, assert_noticed};
-use smalti_collections::{CollectionMachine as Any, Response, Value};
+use smalti_collections::{CollectionMachine as Any, OnUnknownFields, Response, Value};
 
 use super::*;
 use crate::collections::kinds::{
@@ -174,12 +174,13 @@ impl Members {
     }
 
     /// Commits a batch as the writer on member `at` would, but without using its local replica.
+    /// The writer drops unknown fields, so that the conditions of all versions can hold.
     fn commit<C: Collection>(&mut self, at: usize, batch: Batch<C>) -> Result<Results, Outcome> {
         let mut operations = batch.operations;
         assert_eq!(operations.error(), None);
         for _ in 0..10 {
             let response = self.apply(&operations.command(0, self.all[at].unverified_keys()));
-            match operations.resolve(response).unwrap() {
+            match operations.resolve(OnUnknownFields::Drop, response).unwrap() {
                 Outcome::Resubmit => {}
                 Outcome::Applied(replies) => return Ok(Results::new(replies)),
                 other => return Err(other),
@@ -496,7 +497,7 @@ fn one<C: Collection, R>(add_ops: impl FnOnce(&mut Batch<C>) -> R) -> (Batch<C>,
 }
 
 #[test]
-fn older_version_exchanges_using_the_fields_it_knows() {
+fn older_version_that_drops_unknown_fields_compares_the_known_ones() {
     let kinds = [
         Any::new::<Orders<first::Order>>(),
         Any::new::<Orders<second::Order>>(),

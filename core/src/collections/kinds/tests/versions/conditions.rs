@@ -81,7 +81,9 @@ fn different_value_fails_in_one_round_trip() {
 fn local_replica_saves_the_second_round_trip() {
     let mut members = members();
     let (mut batch, ()) = one::<Services, _>(|batch| batch.require(0, Some(REORDERED)));
-    batch.operations.resolve_locally(|| members.all[0].freeze());
+    batch
+        .operations
+        .resolve_locally(OnUnknownFields::Fail, || members.all[0].freeze());
     members.commit(0, batch).unwrap();
     assert_eq!(members.index, Index(2));
 }
@@ -101,7 +103,10 @@ fn concurrent_write_neither_starves_a_batch_nor_hides_a_match() {
         let exchanged = batch.compare_exchange(0, Some(REORDERED), None);
         batch.insert(1, STORED);
         let response = members.apply(&batch.operations.command(0, None));
-        assert_eq!(batch.operations.resolve(response), Ok(Outcome::Resubmit));
+        assert_eq!(
+            batch.operations.resolve(OnUnknownFields::Fail, response),
+            Ok(Outcome::Resubmit)
+        );
         store(&mut members, Service { revision, ..STORED });
         let before = members.index.0;
         let result = members.commit(0, batch).unwrap().get(&exchanged).unwrap();
