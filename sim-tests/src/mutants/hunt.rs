@@ -265,6 +265,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::InvalidCommandForwarded
         | Mutant::CancelledUpdateSubmitted
         | Mutant::LossyCommandForwarded
+        | Mutant::LossyUpdateWritten
+        | Mutant::LossyConditionAccepted
+        | Mutant::UndecodableMessageAppended
         | Mutant::WatchProgressIgnored
         | Mutant::MovedWatchProgresses
         | Mutant::MovedWatchLosesProgress

@@ -176,7 +176,13 @@ async fn the_types_of_the_members_decide_what_an_argument_means() {
     output(&node, "put map:numbers -5 2").await;
     assert_eq!(numbers.get(&-5), Some(2.0));
     assert_eq!(printed(&node, "get numbers -5").await["key"], -5);
-    // The application's condition holds although the stored value is encoded as an integer.
+    // An `f64` would change the stored integer, so only a float can satisfy a condition.
+    let exchanged = numbers.compare_exchange(-5, Some(2.0), Some(2.5)).await;
+    assert!(matches!(
+        exchanged,
+        Err(smalti::collections::WriteError::UnknownFields(_))
+    ));
+    output(&node, "put map:numbers -5 2.0").await;
     let exchanged = numbers.compare_exchange(-5, Some(2.0), Some(2.5)).await;
     assert!(exchanged.unwrap().is_ok());
     node.shutdown().await;

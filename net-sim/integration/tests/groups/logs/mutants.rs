@@ -241,6 +241,33 @@ fn cancelled_update_submitted() {
 }
 
 #[test]
+fn lossy_update_written() {
+    assert_detected(
+        Mutant::LossyUpdateWritten,
+        clients::unknown_fields::assert_updates_erase_no_field,
+        "an update erases no field",
+    );
+}
+
+#[test]
+fn lossy_condition_accepted() {
+    assert_detected(
+        Mutant::LossyConditionAccepted,
+        clients::unknown_fields::assert_conditions_erase_no_field,
+        "a condition does not match a part of a value",
+    );
+}
+
+#[test]
+fn undecodable_message_appended() {
+    assert_detected_on_thread(
+        Mutant::UndecodableMessageAppended,
+        clients::message_types::a_gateway_refuses_a_message_that_it_cannot_decode,
+        "the gateway refuses the message",
+    );
+}
+
+#[test]
 fn lossy_command_forwarded() {
     assert_detected(
         Mutant::LossyCommandForwarded,

@@ -4,8 +4,10 @@
 pub(super) mod bulk;
 mod collections;
 pub(super) mod gateways;
+pub(super) mod message_types;
 #[cfg(feature = "long")]
 mod services;
+pub(super) mod unknown_fields;
 pub(super) mod updates;
 pub(super) mod watches;
 
