@@ -128,6 +128,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StartedWhileStopping
         | Mutant::CancelledStartRetained
         | Mutant::HostSkipsProof
+        | Mutant::DataDirectoryUnused
+        | Mutant::VoterAdoptsStorage
+        | Mutant::DisklessLeaderAccepts
         | Mutant::TicketRequirementChanged
         | Mutant::QueryWithinTurn
         | Mutant::RequiredVersionIgnored

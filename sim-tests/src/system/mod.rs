@@ -235,7 +235,7 @@ fn deployment(run: &SystemRun, name: &str, replicas: usize) -> Deployment {
     if run.setup.shares_dns_cache {
         deployment = deployment.with_shared_dns_cache();
     }
-    if run.setup.has_disks {
+    if run.setup.has_disks && !(name == READERS && run.setup.has_diskless_reader()) {
         deployment.with_disks()
     } else {
         deployment

@@ -174,6 +174,15 @@ impl SystemSetup {
         (!uses_default).then_some(self.storage)
     }
 
+    /// Returns whether the reader follows the durable groups without a data directory. The reader
+    /// needs one if it fills its disk, or if it opens a writer as an intruder.
+    pub(super) fn has_diskless_reader(&self) -> bool {
+        let needs_disk = |it: &Feature| matches!(it, Feature::Space | Feature::Intrusion);
+        self.is_durable()
+            && self.requested_storage().is_none()
+            && !self.features.iter().any(needs_disk)
+    }
+
     pub(super) fn consensus_config(&self) -> ConsensusConfig {
         ConsensusConfig::default().with_blocking_apply(self.has_blocking_apply)
     }
