@@ -446,6 +446,10 @@ impl NetworkBuilder {
     /// peers, which the node dials at its next start in addition to its bootstrap peers. By
     /// default, there is no data directory and nothing is persisted.
     ///
+    /// With a data directory, the node's groups, collections, logs and leases are durable unless
+    /// they select another [storage](crate::groups::Storage). All nodes that may vote in a group
+    /// therefore need one.
+    ///
     /// The directory is created if it does not exist, and only one node can have it open at a
     /// time. It is bound to the network and the key with which it was created, so the node fails to
     /// start with another network or [another key](Self::with_secret_key). The node reads all
