@@ -180,7 +180,7 @@ async fn the_types_of_the_members_decide_what_an_argument_means() {
     let exchanged = numbers.compare_exchange(-5, Some(2.0), Some(2.5)).await;
     assert!(matches!(
         exchanged,
-        Err(smalti::collections::WriteError::UnknownFields(_))
+        Err(collections::WriteError::UnknownFields(_))
     ));
     output(&node, "put map:numbers -5 2.0").await;
     let exchanged = numbers.compare_exchange(-5, Some(2.0), Some(2.5)).await;

@@ -10,7 +10,7 @@ use smalti_core::collections::{
     Cell, CollectionConfig, Map, MapWriter, PriorityQueue, Value, WriteError, Writer,
 };
 use smalti_core::groups::{CommandError, ConsensusConfig};
-use smalti_core::{Error, ErrorKind};
+use smalti_core::{CollectionDef, Error, ErrorKind};
 use smalti_sim::AppResult;
 use smalti_sim::faults::LinkFaults;
 
