@@ -16,7 +16,7 @@ const TESTED_FOLDERS: [&str; 3] = [
 /// The futures whose `impl Future` is not in the listing, because it is hidden or is part of `std`.
 const UNLISTED_FUTURES: [&str; 2] = ["Build", "Ready"];
 
-/// This shorthand for `NetworkBuilder::build` searches the local network, which no test may do.
+/// This shorthand for `NetworkBuilder::build` cannot run in the simulator.
 const SHORTHAND: &str = "Network::new";
 
 /// Returns the text of a file, whose path is relative to the repository.
