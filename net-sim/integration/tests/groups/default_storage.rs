@@ -96,6 +96,7 @@ fn run(setup: StorageSetup, test: impl AsyncFn(&MixedCluster) -> AppResult + 'st
     let mut simulation = Simulation::new(1)
         .without_tokio_timers()
         .with_production_settings()
+        .with_stable_keys()
         .duration(600 * SECOND)
         .service(SEED, move |node| {
             of_seed.nodes.borrow_mut().insert(SEED, node);
@@ -288,6 +289,7 @@ fn members_that_cannot_vote_need_no_data_directory() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn members_without_a_data_directory_follow_servers_of_the_first_release() {
     assert_observers_need_no_disk(StorageSetup {
         has_old_servers: true,
@@ -296,6 +298,7 @@ fn members_without_a_data_directory_follow_servers_of_the_first_release() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn a_member_without_a_disk_reports_the_storage_of_its_group() {
     run(StorageSetup::default(), async |cluster| {
         let [server, worker, guest] = ["a", "worker", "guest"].map(|host| cluster.node(host));
@@ -429,6 +432,7 @@ fn an_upgrade_that_skips_the_storage_step_is_told_about_it() {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn deliberate_bugs_are_detected() {
     assert_noticed(
         &[
