@@ -222,7 +222,7 @@ mod tests {
         check(|a, b| vec![a, b]);
         check(|a, b| Box::<[u8]>::from([a, b]));
         check(Event::Transfer);
-        check(|a, b| Some(BTreeMap::from([((a, b), ())])));
+        check(|a, b| Some(BTreeMap::from([((a, b), 0)])));
         check(|a, b| VecDeque::from([(0, 0), (a, b)]));
         check(|a, b| [vec![a; 15], vec![b; 16], vec![0; 65_535]]);
         // The bytes of other values must not be mistaken for headers.
