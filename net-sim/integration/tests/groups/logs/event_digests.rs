@@ -1,5 +1,7 @@
 //! Versions of a state machine that emit different events for the same commands.
 
+use std::collections::VecDeque;
+
 use serde::{Deserialize, Serialize};
 use smalti_core::groups::{
     ApplyContext, ConsensusConfig, Group, Serialized, StateMachine, Stopped, Storage,
@@ -15,7 +17,7 @@ use super::{SECOND, compacting, in_time, is_compacted, soon, until};
 #[derive(Clone, Copy, PartialEq)]
 enum Till {
     Original,
-    /// Adds a field that is `None`, and lists the items in another order.
+    /// Adds a field that is `None`, and lists the unordered items in another order.
     Equivalent,
     /// Adds a note to the payments from this order on.
     Changed(u64),
@@ -27,13 +29,13 @@ enum Till {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Paid {
-    items: Vec<u64>,
+    items: VecDeque<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct PaidWithNote {
     note: Option<String>,
-    items: Vec<u64>,
+    items: VecDeque<u64>,
 }
 
 impl StateMachine for Till {
@@ -50,7 +52,7 @@ impl StateMachine for Till {
     fn apply(&mut self, order: u64, context: ApplyContext) {
         let with_note = |note| PaidWithNote {
             note,
-            items: vec![7, order],
+            items: [7, order].into(),
         };
         let emitted = match *self {
             Self::Mute => return,
@@ -58,7 +60,7 @@ impl StateMachine for Till {
             Self::Equivalent => context.emit(&with_note(None)),
             Self::Changed(first) if order >= first => context.emit(&with_note(Some("new".into()))),
             Self::Original | Self::Changed(_) => context.emit(&Paid {
-                items: vec![order, 7],
+                items: [order, 7].into(),
             }),
         };
         assert!(emitted.is_ok());
@@ -98,7 +100,7 @@ async fn pay(group: &Group<Till>, orders: std::ops::Range<u64>) {
 }
 
 /// Returns the offset at which `group` has stopped, or `None` if it is running.
-fn differs_at(group: &Group<Till>) -> Option<u64> {
+pub(super) fn differs_at(group: &Group<impl StateMachine>) -> Option<u64> {
     match group.status().stopped? {
         Stopped::EventsDiffer { offset } => Some(offset),
         other => panic!("{other}"),

@@ -23,6 +23,8 @@ mod backups;
 #[cfg(feature = "long")]
 mod event_digests;
 #[cfg(feature = "long")]
+mod event_order;
+#[cfg(feature = "long")]
 mod failover;
 #[cfg(feature = "long")]
 mod full_disks;
