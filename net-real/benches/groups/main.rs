@@ -3,8 +3,8 @@
 //! Three nodes run in one process and use QUIC on loopback. The baseline is the RTT of raw quinn on
 //! the same runtime in the same run. The cost of a commit includes all three nodes and the caller.
 //!
-//! `cargo bench -p smalti --bench groups [-- latency|throughput|bulk|failover|late|many|all]
-//! [--rounds N]`
+//! `cargo bench -p smalti --bench groups
+//! [-- latency|throughput|bulk|fingerprint|failover|late|many|all] [--rounds N]`
 //!
 //! `-- steady --rounds N` counts spurious leader changes for N periods of ten minutes. Run it while
 //! other processes keep all cores busy.
@@ -13,6 +13,7 @@ mod baseline;
 #[path = "../common/mod.rs"]
 mod common;
 mod counters;
+mod fingerprint;
 mod late;
 #[path = "../common/process.rs"]
 mod process;
@@ -96,6 +97,9 @@ fn main() {
                 }
                 if wants("bulk") {
                     bulk(&cluster).await;
+                }
+                if wants("fingerprint") {
+                    fingerprint::highest_share(&cluster).await;
                 }
                 if wants("failover") {
                     leader_leaves(cluster).await;

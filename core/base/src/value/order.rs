@@ -173,7 +173,7 @@ fn arrays(value: &[u8]) -> impl Iterator<Item = ArrayHeader> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+    use std::collections::{BTreeMap, BTreeSet, VecDeque};
     use std::fmt::Debug;
 
     use serde::Deserialize;
@@ -253,7 +253,12 @@ mod tests {
             ranking: vec![3, 4],
         };
         assert_eq!(order(&flattened(1, 2)), order(&flattened(2, 1)));
-        let map = || HashMap::<_, _>::from_iter((0..50).map(|key| ((key, 1), vec![key, 2])));
+        #[expect(clippy::disallowed_types, reason = "each map must have another order")]
+        let map = || {
+            std::collections::HashMap::<_, _>::from_iter(
+                (0..50).map(|key| ((key, 1), vec![key, 2])),
+            )
+        };
         assert_eq!(order(&map()), order(&map()));
     }
 

@@ -273,7 +273,7 @@ fn deliberate_bugs_are_detected() {
     let mut subject = start_with(
         Config::default()
             .with_storage(Storage::Durable)
-            .with_mutant(Some(smalti_base::Mutant::StoreRetainedAfterLeave)),
+            .with_mutant(Some(Mutant::StoreRetainedAfterLeave)),
     );
     subject.input(Input::Leave);
     assert!(subject.machine.ends_permanently() && !subject.machine.must_delete_store());
@@ -429,7 +429,7 @@ fn a_message_of_another_generation_is_ignored() {
 #[test]
 #[should_panic(expected = "another generation has changed the term")]
 fn a_processed_message_of_another_generation_is_detected() {
-    let mutant = Some(smalti_base::Mutant::GenerationIgnored);
+    let mutant = Some(Mutant::GenerationIgnored);
     assert_other_generation_is_ignored(Config::default().with_mutant(mutant));
 }
 
@@ -455,7 +455,7 @@ fn a_round_of_an_earlier_term_is_not_echoed() {
 #[test]
 #[should_panic(expected = "the round was echoed")]
 fn an_echoed_round_of_an_earlier_term_is_detected() {
-    let mutant = Some(smalti_base::Mutant::StaleRoundEchoed);
+    let mutant = Some(Mutant::StaleRoundEchoed);
     assert_stale_round_is_not_echoed(Config::default().with_mutant(mutant));
 }
 

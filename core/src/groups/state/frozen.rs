@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::sync::IgnorePoison;
-use smalti_consensus::application::{ChunkStream, FrozenState, StateDigest};
+use smalti_consensus::application::{ChunkStream, Fingerprinter, FrozenState, StateDigest};
 use smalti_consensus::ids::Index;
 use smalti_consensus::storage::{CHUNK_LEN_MAX, CHUNKS_MAX};
 
@@ -17,21 +17,40 @@ const SHORT_CHUNKS_MAX: usize = 64;
 /// quarter is reserved for the chunks of the client sessions.
 pub(super) const STATE_CHUNKS_MAX: usize = CHUNKS_MAX / 4 * 3;
 
+/// The maximum number of bytes of state that are fingerprinted per log entry. A few large commands
+/// can cause a snapshot, and this limit keeps the fingerprints below 3 % of the cost of any write.
+const FINGERPRINTED_PER_ENTRY: u64 = 64;
+
 /// The state digests that were computed while snapshots were encoded, and that the group has not
 /// collected yet.
 #[derive(Default)]
-pub(in crate::groups) struct PendingDigests(Mutex<Vec<(Index, StateDigest)>>);
+pub(in crate::groups) struct PendingDigests {
+    digests: Mutex<Vec<(Index, StateDigest)>>,
+    /// The index of the last snapshot that could have a fingerprint.
+    last_snapshot: Mutex<Option<Index>>,
+}
 
 impl PendingDigests {
     fn record(&self, digest: (Index, StateDigest)) {
-        let mut all = self.0.lock().ignore_poison();
+        let mut all = self.digests.lock().ignore_poison();
         if all.last() != Some(&digest) {
             all.push(digest);
         }
     }
 
+    /// Records the fingerprint of the state at `index`, if enough entries follow the last one.
+    fn record_fingerprint(&self, index: Index, chunks: &[Bytes], fingerprint: Fingerprinter) {
+        let len: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        // Rounding to a power of two makes the members select the same snapshots.
+        let period = (len / FINGERPRINTED_PER_ENTRY).next_power_of_two();
+        let last = self.last_snapshot.lock().ignore_poison().replace(index);
+        if last.is_none_or(|last| index.0 / period > last.0 / period) {
+            self.record((index, StateDigest::Fingerprint(fingerprint(chunks))));
+        }
+    }
+
     pub(in crate::groups) fn take(&self) -> Vec<(Index, StateDigest)> {
-        std::mem::take(&mut *self.0.lock().ignore_poison())
+        std::mem::take(&mut *self.digests.lock().ignore_poison())
     }
 }
 
@@ -67,7 +86,7 @@ impl FrozenState for FrozenSnapshot {
                 let (decode, chunks) = test.take()?;
                 let Err(error) = decode(&chunks) else {
                     let ((index, digests), fingerprint) = fingerprints.take()?;
-                    digests.record((index, StateDigest::Fingerprint(fingerprint(&chunks))));
+                    digests.record_fingerprint(index, &chunks, fingerprint);
                     return None;
                 };
                 tracing::error!(%error, "failed to decode a new snapshot; the log cannot be compacted");
@@ -119,4 +138,24 @@ pub(in crate::groups) fn digest(state: &[Bytes]) -> Digest {
 
 fn extend_digest(sum: Digest, chunk: &[u8]) -> Digest {
     Digest::of("state of a group", &[sum.as_bytes(), chunk])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_state_is_fingerprinted_at_fewer_snapshots() {
+        let fingerprinted = |len: usize, first: u64| {
+            let (digests, state) = (PendingDigests::default(), [vec![0; len].into()]);
+            for index in (first..=500).step_by(100) {
+                digests.record_fingerprint(Index(index), &state, |_| 0);
+            }
+            Vec::from_iter(digests.take().into_iter().map(|(index, _)| index.0))
+        };
+        assert_eq!(fingerprinted(1, 100), [100, 200, 300, 400, 500]);
+        assert_eq!(fingerprinted(64 * 200, 100), [100, 300]);
+        // A member that has started later selects the same snapshots after its first one.
+        assert_eq!(fingerprinted(64 * 200, 200), [200, 300]);
+    }
 }

@@ -417,6 +417,7 @@ mod tests {
             stranded: None,
             passive: false,
             conflict: None,
+            diverged_at: None,
             peer: peer(byte),
             role: "follower",
             online: has_quorum,

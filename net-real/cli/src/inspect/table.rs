@@ -391,6 +391,7 @@ no problems
             stranded: None,
             passive: false,
             conflict: None,
+            diverged_at: None,
             peer: peer(byte),
             role,
             online,

@@ -1,5 +1,7 @@
 //! Tests the comparison of `Serialized` states, and its reports.
 
+#![expect(clippy::disallowed_types, reason = "a state may contain a `HashSet`")]
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
 use std::rc::Rc;
@@ -87,7 +89,7 @@ fn check(builds: [Build; 3], expected: [bool; 3]) {
                 Ok(())
             }
         });
-        simulation.run().unwrap();
+        simulation.run().expect("the members report as expected");
     }
 }
 
@@ -105,7 +107,10 @@ async fn assert_reports(
     if network.local().id() != inspector.local().id() {
         let inspection = inspector.admin().inspect(network.local().id()).await;
         let visible = status.diverged_at.filter(|_| version >= WireVersion::V18);
-        assert_eq!(inspection.unwrap().groups[0].diverged_at, visible);
+        assert_eq!(
+            inspection.expect("the node responds").groups[0].diverged_at,
+            visible
+        );
     }
 }
 

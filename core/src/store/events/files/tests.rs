@@ -9,6 +9,8 @@ use smalti_consensus::application::Effects;
 use smalti_consensus::event_log::{EventEpoch, EventLineage};
 use smalti_consensus::ids::{Index, Term};
 
+use smalti_base::value;
+
 use super::super::file::read_across_files;
 use super::super::memory_disk::MemoryDisk;
 use super::*;
