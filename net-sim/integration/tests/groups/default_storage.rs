@@ -209,7 +209,7 @@ fn assert_stored_by_default(setup: StorageSetup) {
             let _member = soon(locks(&node).online_writer()).await?;
             let guest = cluster.node("guest");
             if boot > 0 {
-                soon(locks(&guest).client().await?.lock(1)).await?;
+                drop(soon(locks(&guest).client().await?.lock(1)).await?);
             }
 
             let lossy = Numbers::builder(&node, "lossy").with_config(recovering.clone());
