@@ -144,7 +144,7 @@ async fn assert_conditions_fail<A>(old: &Writer<Map<String, Old>, A>) -> AppResu
     assert_condition_fails(old.commit(exchanged).await, location);
     // A value that differs in a known field is an ordinary mismatch.
     let other = old.compare_exchange(eve(), Some(Old { logins: 9 }), None);
-    assert_eq!(other.await?.unwrap_err().output, Some(OLD));
+    assert_eq!(other.await?.err().map(|it| it.output), Some(Some(OLD)));
     Ok(())
 }
 
