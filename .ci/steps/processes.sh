@@ -100,7 +100,7 @@ nat_traversal() {
 # Runs a rolling upgrade from the commit in .ci/baseline and a rollback to it, under load. Each
 # version also opens the data directories of the other. The baseline's binary is cached.
 upgrade() {
-    local commit other before after schedule=upgrade
+    local commit other
     commit=$(<.ci/baseline)
     other=$PWD/target/baseline/nemesis-$commit
     if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
@@ -116,11 +116,5 @@ upgrade() {
         mv target/baseline/build/debug/nemesis "$other"
         rm -r target/baseline/build
     fi
-    before=$(git grep -h '^pub const RULES_RELEASE' "$commit" -- core)
-    after=$(git grep -h '^pub const RULES_RELEASE' -- core)
-    if [[ $before != "$after" ]]; then
-        echo "the rules release has changed, so a completed upgrade cannot be rolled back"
-        schedule=upgrade-only
-    fi
-    "$FAST/nemesis" --schedule "$schedule" --other "$other" --nodes 3
+    "$FAST/nemesis" --schedule upgrade --other "$other" --nodes 3
 }

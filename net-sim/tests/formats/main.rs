@@ -1,7 +1,7 @@
 //! Reads the frozen messages, data directories and backups of all versions.
 //!
-//! Each folder in `fixtures` is named after the versions that have written it, and never changes.
-//! This command adds the folder for the current versions:
+//! Each folder in `fixtures` is named after the versions that have written it, and never changes
+//! once it is released. This command adds the folder for the current versions:
 //!
 //! ```text
 //! SMALTI_FREEZE=1 cargo test -p smalti-sim --test formats new_fixtures -- --ignored
@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use smalti_base::id::Digest;
 use smalti_base::wire::WIRE_VERSIONS;
 use smalti_consensus::entries::RULES_RELEASE;
 use smalti_core::testing::FORMAT_VERSION;
@@ -79,6 +80,25 @@ fn save(folder: &Path, files: &Files) -> io::Result<()> {
         fs::write(folder.join(name), contents)?;
     }
     Ok(())
+}
+
+/// The digest of the fixtures of each release. The other tests would accept regenerated fixtures.
+const RELEASED: [(&str, &str); 2] = [("config.json", "X"), ("wire17-store17-rules3/", "Y")];
+
+#[test]
+fn released_fixtures_are_unchanged() {
+    let mut files = Files::new();
+    load(&fixtures(), "", &mut files).unwrap();
+    let digests = RELEASED.map(|(prefix, _)| {
+        let released = files.iter().filter(|(path, _)| path.starts_with(prefix));
+        let parts = released.flat_map(|(path, contents)| [path.as_bytes(), contents]);
+        (
+            prefix,
+            Digest::of("fixtures", &Vec::from_iter(parts)).to_string(),
+        )
+    });
+    let expected = RELEASED.map(|(prefix, digest)| (prefix, digest.to_owned()));
+    assert_eq!(digests, expected, "{INCOMPATIBLE}");
 }
 
 #[test]

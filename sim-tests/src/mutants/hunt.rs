@@ -204,6 +204,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::InterruptedInvitationFails
         | Mutant::EarlierRunNotDrained
         | Mutant::StreamTypeIgnored
+        | Mutant::NewMessageSentToOldPeer
+        | Mutant::ReleaseRaisedEarly
+        | Mutant::StateFingerprintsIgnored
+        | Mutant::EventOrderIgnored
         | Mutant::DifferentBatchesMerged
         | Mutant::FinishedChannelReset
         | Mutant::BackupLostInSnapshot

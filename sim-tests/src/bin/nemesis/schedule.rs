@@ -48,9 +48,6 @@ pub(crate) enum Schedule {
     /// Like `rolling`, but upgrade from another build of this tool and then roll back; requires
     /// --other
     Upgrade,
-    /// Upgrade from another build to this one, for builds that do not support a rollback; requires
-    /// --other
-    UpgradeOnly,
     /// Kill the bootstrap peer and restart it after 10 s
     BootstrapGone,
     /// Start the bootstrap peer 15 s after the other nodes
@@ -73,7 +70,7 @@ pub(crate) enum Schedule {
 impl Schedule {
     /// Returns whether the schedule requires another build.
     pub(crate) const fn needs_other(self) -> bool {
-        matches!(self, Self::Upgrade | Self::UpgradeOnly)
+        matches!(self, Self::Upgrade)
     }
 
     /// Returns whether the schedule has its own workload. Such a schedule requires durable storage.
@@ -140,8 +137,7 @@ impl Schedule {
         }
         match self {
             Self::Settings => return change_all_settings(cluster),
-            Self::Upgrade => return switch_builds(cluster, &[false, true]),
-            Self::UpgradeOnly => return switch_builds(cluster, &[false]),
+            Self::Upgrade => return upgrade_and_roll_back(cluster),
             _ => {}
         }
         let begun = Instant::now();
@@ -249,9 +245,9 @@ fn change_all_settings(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Performs a rolling restart for each element of `builds`, where `true` selects the other build.
-fn switch_builds(cluster: &mut ProcessCluster<'_>, builds: &[bool]) -> Result<(), Failure> {
-    for &is_other in builds {
+/// Performs a rolling restart with this build, and then one with the other build.
+fn upgrade_and_roll_back(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
+    for is_other in [false, true] {
         let which = if is_other { "the other" } else { "this" };
         cluster.fault(format!("switch to {which} build"));
         if !rolling_restart(cluster, true, |start| start.is_other = is_other)? {
