@@ -55,10 +55,10 @@ pub(crate) enum Report {
     Registered(GroupId, Name),
     /// The name of a voter that has left the catalog.
     Voter(PeerId, Name),
-    /// Follows the report of a group that has [diverged](GroupReport::diverged_at) on the node.
-    Diverged(GroupId, Index),
     /// Sent once per node on the bootstrap list.
     BootstrapPeer(Option<PeerId>),
+    /// Follows the report of a group that has [diverged](GroupReport::diverged_at) on the node.
+    Diverged(GroupId, Index),
 }
 
 /// The state that a node reports about itself when it is [inspected](crate::admin::Admin::inspect).

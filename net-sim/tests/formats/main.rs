@@ -83,7 +83,16 @@ fn save(folder: &Path, files: &Files) -> io::Result<()> {
 }
 
 /// The digest of the fixtures of each release. The other tests would accept regenerated fixtures.
-const RELEASED: [(&str, &str); 2] = [("config.json", "X"), ("wire17-store17-rules3/", "Y")];
+const RELEASED: [(&str, &str); 2] = [
+    (
+        "config.json",
+        "493faafd5347925e192fda5d34ddc56eeb739f223c2e6f48ba45afccc43ef524",
+    ),
+    (
+        "wire17-store17-rules3/",
+        "069707ea844c7bb9c80ca451265d32f71190a527791c18dea3e1dc315d74e937",
+    ),
+];
 
 #[test]
 fn released_fixtures_are_unchanged() {
