@@ -22,15 +22,16 @@ use std::sync::Arc;
 
 use clap::Parser;
 use smalti::discovery::BootstrapPeer;
-use smalti::{Network, backend::QuicRuntime};
+use smalti::{Network, NetworkId, backend::QuicRuntime};
 
 use crate::chat::{Chat, User};
 use crate::screen::Screen;
 
 /// Join a chat room. Press Enter to send a message, and Esc or Ctrl-C to leave.
 ///
-/// Participants in one local network find each other automatically. To chat across networks, pass
-/// --dht on every machine, or pass the address of a participant to --peers.
+/// Participants on one machine find each other automatically. So do the machines of a local network,
+/// if the room is an id from `smalti secret`, or with --network-secret. To chat across networks, also
+/// pass --dht on every machine, or pass the address of a participant to --peers.
 #[derive(Parser)]
 #[command(name = "group-chat", version)]
 struct Options {
@@ -40,26 +41,25 @@ struct Options {
     /// The ANSI colour of your messages: 31 red, 32 green, 33 yellow, 34 blue, 35 magenta, 36 cyan.
     #[arg(long, short, default_value_t = 32, value_parser = clap::value_parser!(u8).range(31..=36))]
     color: u8,
-    /// The room to join. Participants with the same room name share a chat.
+    /// The room to join. Participants with the same room share a chat.
+    ///
+    /// A room of 64 hexadecimal digits admits any host that knows it.
     #[arg(long, short, default_value = "lobby")]
     room: String,
     /// Participants in other networks, separated by spaces.
     #[arg(long, short, value_name = "ID@IP:PORT", value_delimiter = ' ')]
     peers: Vec<BootstrapPeer>,
-    /// The address to listen on [default: all interfaces, a free port].
-    ///
-    /// A loopback address restricts the chat to participants on this machine.
+    /// The address to listen on [default: a free port].
     #[arg(long, short, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
     /// A secret that all participants share. Generate it with `smalti secret`.
     ///
-    /// Without a secret, any host that knows the room name and can reach a participant can join.
+    /// Without a secret, a room with an ordinary name stays on this machine.
     #[arg(long, env = "GROUP_CHAT_SECRET", hide_env_values = true)]
     network_secret: Option<String>,
     /// Publish your IP address in the public Mainline DHT, and look up the room there.
     ///
-    /// Joining takes about 20 s. Without --network-secret, any host on the internet that guesses
-    /// the room name can read your address and join the room.
+    /// Joining takes about 20 s. Requires --network-secret or a generated room.
     #[arg(long)]
     dht: bool,
     /// The nodes of a private DHT to use instead of the Mainline DHT, separated by commas.
@@ -82,13 +82,13 @@ async fn main() -> ExitCode {
 async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
     let terminated = termination()?;
     // Each room is a separate network, so a participant's address is not revealed to other rooms.
-    let mut builder = Network::builder(format!("group chat {}", options.room).as_str())
+    let id = NetworkId::from(options.room.as_str());
+    let mut builder = Network::builder(id.derive("group chat"))
         .with_addresses(options.listen)
         .with_bootstrap(options.peers);
-    builder = match options.network_secret {
-        Some(secret) => builder.with_network_secret(secret),
-        None => builder.with_open_network(),
-    };
+    if let Some(secret) = options.network_secret {
+        builder = builder.with_network_secret(secret);
+    }
     if options.dht {
         builder = builder.with_dht();
     }
@@ -97,7 +97,13 @@ async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
         runtime = runtime.with_dht_nodes(options.dht_nodes);
     }
     let network = builder.build_on(Arc::new(runtime)).await?;
-    println!("joining '{}' as {}", options.room, network.local().addr());
+    // A generated room is a credential, so the screen shows only its start.
+    let room = if id.is_generated() {
+        id.short()
+    } else {
+        options.room
+    };
+    println!("joining '{room}' as {}", network.local().addr());
 
     let user = User {
         nickname: options.nickname,
@@ -105,7 +111,7 @@ async fn run(options: Options) -> Result<(), Box<dyn Error + Send + Sync>> {
     };
     let result = smalti::select! {
         () = terminated => Ok(()),
-        result = participate(&network, &options.room, user) => result,
+        result = participate(&network, &room, user) => result,
     };
     // A graceful shutdown releases the lease and this node's votes, so the room continues without
     // waiting for a timeout.

@@ -116,15 +116,15 @@ mod dht {
     }
 
     #[test]
-    fn chat_participants_find_each_other_by_the_room_name() {
+    fn chat_participants_find_each_other_by_a_generated_room() {
         let (_dht, nodes) = private_dht();
-        let join = |nickname, room| {
+        let join = |nickname, digit: &str| {
             let command = Command::new(example("group-chat")).args([WITHOUT_MDNS, "--dht", &nodes]);
-            InTerminal::start(command.args(["--nickname", nickname, "--room", room]))
+            InTerminal::start(command.args(["--nickname", nickname, "--room", &digit.repeat(64)]))
         };
-        let mut alice = join("Alice", "tea");
-        let mut bob = join("Bob", "tea");
-        let mut carol = join("Carol", "coffee");
+        let mut alice = join("Alice", "a");
+        let mut bob = join("Bob", "a");
+        let mut carol = join("Carol", "c");
         alice.sees(&["Bob", "2 here"], &[]);
         alice.type_in("hello from afar\r");
         bob.sees(&["Alice: hello from afar"], &[]);
