@@ -68,6 +68,10 @@ impl Spawner for InMemory {
     fn may_block(&self) -> bool {
         self.system.may_block()
     }
+
+    fn executor_id(&self) -> Option<String> {
+        self.system.executor_id()
+    }
 }
 
 #[tokio::main]

@@ -369,6 +369,10 @@ impl Spawner for QuicRuntime {
         // drops that task, and inside `spawn_blocking`.
         self.tokio.runtime_flavor() == RuntimeFlavor::MultiThread && tokio::task::try_id().is_none()
     }
+
+    fn executor_id(&self) -> Option<String> {
+        Some(self.tokio.id().to_string())
+    }
 }
 
 impl Stores for QuicRuntime {

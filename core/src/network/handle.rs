@@ -3,16 +3,16 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::mutant;
-use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::{CloseCode, PeerAddr};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::NetworkBuilder;
+use super::drop_wait::DropWait;
 use crate::admin::Admin;
 use crate::connections::{Connections, PeerPath};
 use crate::discovery::Discovery;
@@ -46,7 +46,8 @@ const HANDLE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// task, the drop blocks until the node has shut down. Returning from `#[tokio::main]`, or a panic
 /// in it, therefore delivers the queued messages. The wait lasts at most the [graceful departure
 /// window](crate::discovery::ConfigBuilder::with_graceful_departure_window), and ends if the
-/// runtime stops. A drop does not wait for a shutdown that `shutdown` has started.
+/// runtime stops. A drop does not wait for a shutdown that `shutdown` has started. If one runtime has
+/// several nodes of a network, only the drop of the last one blocks, until all have shut down.
 ///
 /// In all other cases, the shutdown runs in the background and is lost if the runtime ends. Call
 /// `shutdown` before `main` returns if the node runs on a current-thread runtime, if a spawned task
@@ -84,8 +85,7 @@ pub(super) struct NetworkInner {
     departed: watch::Receiver<bool>,
     /// Set if the drop of this value has started the shutdown.
     dropped: Arc<OnceLock<DropMode>>,
-    /// Disconnects once the shutdown has ended, or once the runtime has dropped it.
-    ended: Mutex<mpsc::Receiver<()>>,
+    drop_wait: DropWait,
     departure_window: Duration,
 }
 
@@ -99,22 +99,26 @@ enum DropMode {
 impl Drop for NetworkInner {
     fn drop(&mut self) {
         // An application that has stopped waiting for `shutdown` wants to exit immediately.
-        if self.depart.is_cancelled() {
-            return;
-        }
+        let is_running = !self.depart.is_cancelled();
+        let shutdowns = self.drop_wait.release(is_running);
         // Safety: after `main` has returned, the runtime ends and discards the queued messages.
-        let mode = *self.dropped.get_or_init(|| {
-            if !mutant!(DropSkipsShutdown) && self.tasks.runtime().may_block() {
+        let waits = !shutdowns.is_empty()
+            && !mutant!(DropSkipsShutdown)
+            && self.tasks.runtime().may_block();
+        if is_running {
+            let mode = if waits {
                 DropMode::Waits
             } else {
                 DropMode::Continues
-            }
-        });
+            };
+            self.dropped.get_or_init(|| mode);
+        }
         self.depart.cancel();
-        if mode == DropMode::Waits {
-            let ended = self.ended.lock().ignore_poison();
-            // After a timeout, the shutdown continues in the background.
-            let _ = ended.recv_timeout(self.departure_window);
+        if waits {
+            for ended in shutdowns {
+                // After a timeout, the shutdown continues in the background.
+                let _ = ended.recv_timeout(self.departure_window);
+            }
         }
     }
 }
@@ -261,6 +265,8 @@ impl Network {
         let dropped = Arc::<OnceLock<DropMode>>::default();
         let drop_mode = dropped.clone();
         let (ending, ended) = mpsc::channel();
+        let executor = parts.tasks.runtime().executor_id();
+        let drop_wait = DropWait::register(executor, parts.network, ended);
         let orphaned = metrics.orphaned_handles.clone();
         let tasks = parts.tasks.clone();
         // The supervisor is not one of the node's tasks, because it cancels them and waits for
@@ -304,7 +310,7 @@ impl Network {
             depart,
             departed,
             dropped,
-            ended: Mutex::new(ended),
+            drop_wait,
             departure_window: parts.departure_window,
         }))
     }

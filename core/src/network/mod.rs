@@ -37,6 +37,7 @@
 pub(crate) mod backend;
 mod builder;
 mod config;
+mod drop_wait;
 mod handle;
 mod hosting;
 #[cfg(test)]

@@ -226,4 +226,10 @@ pub trait Spawner: Send + Sync + 'static {
     fn may_block(&self) -> bool {
         false
     }
+
+    /// Returns an id that is equal for the nodes whose tasks run on one executor. Of those in one
+    /// network, only the last drop [blocks](Self::may_block). The default is `None`.
+    fn executor_id(&self) -> Option<String> {
+        None
+    }
 }

@@ -45,6 +45,30 @@ fn returning_from_main_delivers_the_last_message() {
 }
 
 #[test]
+fn a_drop_does_not_block_a_consumer_of_the_same_thread() {
+    const COUNT: usize = 5_000;
+    one_worker().block_on(async {
+        let receiver = builder().build().await.unwrap();
+        let mut consumer = receiver.streams().consume::<String>();
+        let sender = builder().with_bootstrap(receiver.local().addr());
+        let publish = async {
+            let network = sender.build().await.unwrap();
+            let producer = network.streams().produce::<String>();
+            producer.when().online().await.unwrap();
+            for _ in 0..COUNT {
+                producer.send("x".repeat(1_000)).await.unwrap();
+            }
+        };
+        let read = async {
+            for _ in 0..COUNT {
+                consumer.recv().await.unwrap();
+            }
+        };
+        bounded(async { tokio::join!(publish, read) }).await;
+    });
+}
+
+#[test]
 fn a_panic_in_main_waits_for_the_shutdown() {
     let runtime = one_worker();
     let network = runtime.block_on(builder().build()).unwrap();
