@@ -9,9 +9,9 @@ use super::{Connections, LinkError};
 /// Explains why a node is protected, and names the remedies.
 pub(crate) const PROTECTION_HINT: &str = "the network has a guessable name and no secret, so this \
     node stays on its machine. To span machines, set the same secret on every node \
-    (with_network_secret, SMALTI_NETWORK_SECRET), replace the name with a generated id (64 \
+    (with_network_secret, --network-secret), replace the name with a generated id (64 \
     hexadecimal digits from `smalti secret`), or admit any host that knows the name \
-    (with_open_network, SMALTI_OPEN_NETWORK=true)";
+    (with_open_network, --open-network)";
 
 /// The machines with which a node may exchange packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,11 +27,18 @@ impl NetworkBuilder {
     }
 
     /// Rejects the settings that involve another machine, and restricts the defaults to loopback.
-    pub(super) fn protect(&mut self, bootstrap: &[BootstrapPeer]) -> Result<(), Error> {
+    pub(super) fn protect(
+        &mut self,
+        runtime: &dyn Runtime,
+        bootstrap: &[BootstrapPeer],
+    ) -> Result<(), Error> {
         require_loopback("listen on", &self.addresses)?;
         require_loopback("advertise", &self.advertised)?;
         for peer in bootstrap {
-            require_loopback("use the bootstrap peer at", &peer.addresses)?;
+            // A peer that listens on all interfaces prints the machine's other addresses.
+            let mut remote = peer.addresses.clone();
+            remote.retain(|address| !runtime.is_own_address(address.ip()));
+            require_loopback("use the bootstrap peer at", &remote)?;
             if let Some(host) = peer.hosts.iter().find(|it| resolve_localhost(it).is_none()) {
                 return Err(refusal(format_args!("use the bootstrap peer at {host}")));
             }
@@ -183,7 +190,9 @@ mod tests {
         for (address, expected) in [("[::1]:1", "[::1]:0"), ("localhost:1", "127.0.0.1:0")] {
             let mut builder = NetworkBuilder::new("shop");
             let peer = peer_at(address).parse().unwrap();
-            builder.protect(&[peer]).unwrap();
+            builder
+                .protect(&IsolatedRuntime::default(), &[peer])
+                .unwrap();
             assert_eq!(builder.addresses[0].to_string(), expected);
         }
     }

@@ -17,7 +17,7 @@ use super::NetworkBuilder;
 use super::protection::require_loopback;
 use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
-use crate::connections::scope::Scope;
+use crate::connections::scope::{PROTECTION_HINT, Scope};
 use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIdentity, Protocols};
 use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
@@ -84,7 +84,8 @@ impl NetworkBuilder {
         let mut config = self.validate()?;
         let scope = self.scope(&*runtime);
         if scope == Scope::Protected {
-            self.protect(&config.bootstrap)?;
+            self.protect(&*runtime, &config.bootstrap)?;
+            tracing::info!(hint = PROTECTION_HINT, "node is protected");
         }
         let tasks = Tasks::new(runtime.clone());
         let state = self.open_state(&tasks, &mut config).await?;

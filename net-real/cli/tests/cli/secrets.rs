@@ -170,7 +170,7 @@ fn a_node_of_a_named_network_stays_on_its_machine() {
     assert!(node.line.contains("@127.0.0.1:"), "{}", node.line);
     for options in [&["--listen", "0.0.0.0:0"][..], &["--relay"]] {
         let mut command = smalti(&["node", "-n", "protected"]);
-        assert_rejected(command.args(options), "SMALTI_OPEN_NETWORK");
+        assert_rejected(command.args(options), "--open-network");
     }
 }
 
