@@ -513,6 +513,10 @@ impl Raft {
     ///
     /// Safety: damage is unknown until the data is read, and the member may delete the last copy.
     fn has_verified_copy(&mut self, ctx: &Context, now: Instant, leaver: Member) -> bool {
+        // After a recovery, a member without a disk may lead until another one has caught up.
+        if ctx.lacks_disk() && ctx.peer(&leaver).is_some_and(|it| it.run.boot > 0) {
+            return false;
+        }
         let is_exempt = !ctx.disk.is_persistent()
             || self.configuration().voters.len() >= 3
             || mutant!(self.config, LeaveUnverified);
