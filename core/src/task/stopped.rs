@@ -121,8 +121,9 @@ pub enum Stopped {
     #[error(
         "this node's events differ from those of the group, at or after offset {offset}; roll back \
          the version that changed the events, and gate new events on the version in \
-         `ApplyContext`; sort each `Vec` of an event that is collected from a `HashMap` or \
-         `HashSet`; if this node then stops again while the others run, replace its data directory"
+         `ApplyContext`; if a `Vec` of an event is collected from a `HashMap` or `HashSet`, sort it \
+         and emit it as a `VecDeque`, whose order is not compared with the stored events; if this \
+         node then stops again while the others run, replace its data directory"
     )]
     EventsDiffer {
         /// The offset from which the events may differ.

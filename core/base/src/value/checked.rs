@@ -5,7 +5,7 @@ use serde::ser::{self, Serialize, Serializer};
 const AMBIGUOUS: &str = "`Some(None)`, `Some(())` and `Some(Value::Null)` would be decoded as \
                          `None`; use an enum instead of the nested option";
 
-type ItemName = &'static str;
+pub(super) type ItemName = &'static str;
 
 /// A wrapper for a value or a serializer.
 pub(super) struct Checked<X> {

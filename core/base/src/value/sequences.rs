@@ -6,7 +6,7 @@ use std::slice;
 use rmp_serde::encode::Error;
 use serde::ser::{self, Serialize, Serializer};
 
-type ItemName = &'static str;
+use super::checked::ItemName;
 
 /// Returns one item for each MessagePack array in the encoding of `value`, in the order in which
 /// they start. The item is `true` for a tuple, an array, a `Vec` or a slice.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
+use smalti_base::wire::WireVersion;
 
 use super::divergence::{DigestTable, Divergence, voter_peers};
 use crate::application::Effects;
@@ -13,7 +14,24 @@ use crate::driver::{Event, StopReason};
 use crate::event_log::OrderDigest;
 use crate::ids::Index;
 use crate::messages::{Message, ReplicaDigest};
+use crate::node::LocalNode;
 use crate::raft::Raft;
+
+/// Returns whether a leader must append a snapshot point, so that the comparison starts.
+///
+/// No digest is compared while it covers an event of Smalti 0.1. Once the last voter is upgraded, a
+/// digest that starts at a new point covers none.
+pub(super) fn needs_snapshot_point(node: &LocalNode, raft: &Raft, effects: &Effects) -> bool {
+    let known_from = node.events.tracker().order_known_from();
+    let is_upgraded = |voter| {
+        let peer = node.ctx.peer(voter);
+        *voter == node.ctx.me() || peer.is_some_and(|it| it.wire_version >= WireVersion::V18)
+    };
+    effects
+        .last_order()
+        .is_some_and(|(_, own)| Some(own.first) < known_from)
+        && raft.configuration().voters.iter().all(is_upgraded)
+}
 
 /// The recent digests of the order of all members.
 #[derive(Debug, Default)]

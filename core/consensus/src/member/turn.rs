@@ -6,6 +6,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Instant, WallTime};
 
 use super::downloads::PendingSnapshot;
+use super::event_order::needs_snapshot_point;
 use super::requests::UNCOMMITTED_MAX;
 use super::{Exit, Goal, GroupMember, repair, rules, scope};
 use crate::context::{Context, JobPurpose};
@@ -37,8 +38,14 @@ impl GroupMember {
             self.request_read_indexes(now, node);
             let last = self.raft.last();
             if self.accepts_commands(node) {
-                self.snapshots
-                    .request_point(now, &mut node.ctx, &mut self.raft, &self.applier);
+                let is_wanted = needs_snapshot_point(node, &self.raft, self.replica().effects());
+                self.snapshots.request_point(
+                    now,
+                    &mut node.ctx,
+                    &mut self.raft,
+                    &self.applier,
+                    is_wanted,
+                );
             }
             self.tick(now, node);
             self.submit_deletion(now, node);

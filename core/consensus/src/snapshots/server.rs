@@ -540,12 +540,14 @@ impl SnapshotServer {
 
     /// Makes a leader append a snapshot point if the log exceeds its budget, or if most of a large
     /// state was deleted. An idle group would otherwise never return the memory and the disk space.
+    /// With `is_wanted`, the leader appends one in any case.
     pub(crate) fn request_point(
         &mut self,
         now: Instant,
         ctx: &mut Context,
         raft: &mut Raft,
         applier: &Applier,
+        is_wanted: bool,
     ) {
         let replica = applier.replica();
         let is_pending = self.requested_point.index > replica.applied().index
@@ -562,7 +564,7 @@ impl SnapshotServer {
         // Short entries occupy several times their size.
         let memory = replica.log_memory() - latest.map_or(0, |point| point.log_memory());
         let exceeds_budget = memory >= memory_share(ctx).max(self.encoder.last_len());
-        if has_shrunk || exceeds_budget || growth >= self.distance(ctx) {
+        if is_wanted || has_shrunk || exceeds_budget || growth >= self.distance(ctx) {
             raft.record_input(ctx, now, InputKind::Waking);
             raft.append_own(ctx, crate::entries::Payload::SnapshotPoint);
             self.requested_point = raft.last();

@@ -217,8 +217,8 @@ impl GroupLog {
                     peer = %peer.short(),
                     %index,
                     "state or events differ from those of another member; check that `apply` is \
-                     deterministic, and sort each `Vec` of an event that is collected from a \
-                     `HashMap` or `HashSet`"
+                     deterministic; if a `Vec` of an event is collected from a `HashMap` or \
+                     `HashSet`, sort it and emit it as a `VecDeque`"
                 );
             }
             _ => {}

@@ -80,8 +80,10 @@ fn assert_reordered_replay_stops() {
         }
         let upgraded = restart(cluster, "a", Bank::Swapped).await;
         assert_eq!(differs_at(&upgraded), Some(1), "the replay is accepted");
-        let rolled_back = restart(cluster, "a", Bank::Original).await;
-        assert!(rolled_back.status().is_online);
+        // These are the two remedies that the error names.
+        for bank in [Bank::Unmarked, Bank::Original] {
+            assert!(restart(cluster, "a", bank).await.status().is_online);
+        }
         Ok(())
     });
 }
@@ -138,12 +140,15 @@ fn the_order_of_the_events_of_the_previous_version_is_never_compared() {
         let a = restart(cluster, "a", Bank::Original).await;
         let b = restart(cluster, "b", Bank::Original).await;
         let c = restart(cluster, "c", Bank::Swapped).await;
-        for status in [a, b, c].map(|group| group.status()) {
+        for status in [&a, &b, &c].map(|group| group.status()) {
             assert!(
                 status.is_online && status.diverged_at.is_none(),
                 "{status:?}"
             );
         }
+        // The first event after the upgrade is compared.
+        a.execute(3).await?;
+        soon(until(|| differs_at(&c) == Some(1))).await;
         Ok(())
     });
 }
