@@ -46,8 +46,8 @@ const HANDLE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// task, the drop blocks until the node has shut down. Returning from `#[tokio::main]`, or a panic
 /// in it, therefore delivers the queued messages. The wait lasts at most the [graceful departure
 /// window](crate::discovery::ConfigBuilder::with_graceful_departure_window), and ends if the
-/// runtime stops. A drop does not wait for a shutdown that `shutdown` has started. If one runtime has
-/// several nodes of a network, only the drop of the last one blocks, until all have shut down.
+/// runtime stops. A drop does not wait for a shutdown that `shutdown` has started. If one runtime
+/// has several nodes of a network, only the drop of the last one blocks, until all have shut down.
 ///
 /// In all other cases, the shutdown runs in the background and is lost if the runtime ends. Call
 /// `shutdown` before `main` returns if the node runs on a current-thread runtime, if a spawned task

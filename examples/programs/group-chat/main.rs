@@ -29,9 +29,9 @@ use crate::screen::Screen;
 
 /// Join a chat room. Press Enter to send a message, and Esc or Ctrl-C to leave.
 ///
-/// Participants on one machine find each other automatically. So do the machines of a local network,
-/// if the room is an id from `smalti secret`, or with --network-secret. To chat across networks, also
-/// pass --dht on every machine, or pass the address of a participant to --peers.
+/// Participants on one machine find each other automatically. So do the machines of a local
+/// network, if the room is an id from `smalti secret`, or with --network-secret. To chat across
+/// networks, also pass --dht on every machine, or pass the address of a participant to --peers.
 #[derive(Parser)]
 #[command(name = "group-chat", version)]
 struct Options {

@@ -19,7 +19,7 @@ pub(super) fn ordered_sequences<T: Serialize + ?Sized>(value: &T) -> Result<Vec<
 /// Returns whether `I` iterates over a `Vec` or a slice of the application.
 ///
 /// serde passes a `Vec` and a `HashSet` to the same method, so only the iterator's type tells them
-/// apart. Inside `flatten`, serde copies some sequences of any type to a `Vec` of its own `Content`.
+/// apart. Inside `flatten`, serde copies some sequences of any type to a `Vec` of `Content`.
 fn is_slice<I: Iterator>() -> bool {
     let path = |name: ItemName| name.split('<').next();
     path(type_name::<I>()) == path(type_name::<slice::Iter<'_, ()>>())

@@ -197,8 +197,8 @@ pub trait FrozenState: Send + Sync {
         None
     }
 
-    /// Returns the function that computes the [fingerprint](StateDigest::Fingerprint) of the chunks,
-    /// once they have passed the [test](Self::test_decoder). By default, a state has none.
+    /// Returns the function that computes the [fingerprint](StateDigest::Fingerprint) of the
+    /// chunks, once they have passed the [test](Self::test_decoder). By default, a state has none.
     fn fingerprinter(&self) -> Option<Fingerprinter> {
         None
     }

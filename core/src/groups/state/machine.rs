@@ -365,9 +365,9 @@ pub trait Snapshot: Send + Sized + 'static {
 /// the [version](StateMachine::VERSION) of the state machine. An older version restores the state
 /// only if all fields that it does not know are `None` or omitted.
 ///
-/// Members with the same version compare a fingerprint of each snapshot, and
-/// [report](crate::groups::GroupStatus::diverged_at) a difference. The fingerprint ignores the order
-/// of all collections, including `Vec`s and tuples.
+/// Members with the same version compare a fingerprint of their snapshots, and
+/// [report](crate::groups::GroupStatus::diverged_at) a difference. The fingerprint ignores the
+/// order of all collections, including `Vec`s and tuples.
 ///
 /// See [`StateMachine`] for an example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

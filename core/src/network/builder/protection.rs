@@ -60,7 +60,7 @@ impl NetworkBuilder {
                 (Ipv4Addr::LOCALHOST, 0).into(),
                 (Ipv6Addr::LOCALHOST, 0).into(),
             ];
-            // A loopback socket reaches only the addresses of its own family.
+            // A loopback socket reaches only the addresses of the same family.
             let listed = || bootstrap.iter().flat_map(|peer| &peer.addresses);
             let is_ipv6 = |address: &SocketAddr| address.ip().to_canonical().is_ipv6();
             if listed().next().is_some() && listed().all(is_ipv6) {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_base::unique_id;
 use smalti_core::groups::{
-    ApplyContext, CommandError, Executed, GroupBuilder, GroupKey, NoOp, Queried, QueryError,
+    ApplyContext, CommandError, Executed, GroupBuilder, GroupKey, Index, NoOp, Queried, QueryError,
     Serialized, StateMachine, Term,
 };
 use smalti_core::{Consistency, Network, select};
@@ -44,7 +44,8 @@ struct Reserve {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Notice {
     Reserved(u64),
-    Expired(u64),
+    /// The id and the index of the entry. The members compare the order of this tuple.
+    Expired(u64, Index),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -97,7 +98,7 @@ impl<const V: u32> StateMachine for ReservationMachine<V> {
 
     fn on_timer(&mut self, id: u64, context: ApplyContext) {
         self.0.pending.remove(&id);
-        self.emit(Notice::Expired(id), &context);
+        self.emit(Notice::Expired(id, context.index), &context);
     }
 
     fn query(&self, (): ()) -> Reservations {
@@ -172,6 +173,11 @@ impl MachineWorkload {
             // An update would otherwise restart the server before the failure is noticed.
             if let Some(reason) = group.status().stopped {
                 return Err(format!("the group has stopped: {reason}").into());
+            }
+            if let Some(index) = group.status().diverged_at {
+                return Err(
+                    format!("a deterministic state is reported as diverged at {index}").into(),
+                );
             }
             match self.run.roll(3) {
                 1 if phase() < Phase::Check && self.run.roll(3) == 0 => {
@@ -332,7 +338,7 @@ impl MachineWorkload {
         self.timers.check(run, began, state.pending.iter().copied());
         let ids = state.notices.iter().filter_map(|notice| match notice {
             Notice::Reserved(id) => Some(*id),
-            Notice::Expired(_) => None,
+            Notice::Expired(..) => None,
         });
         let generation = queried.version.map(|version| version.generation);
         let missing = self.commands.missing(run, &read, generation, ids);
@@ -350,7 +356,7 @@ impl MachineWorkload {
     fn check_notice(&self, notice: Notice) -> Notice {
         match notice {
             Notice::Reserved(id) => self.commands.observe(id),
-            Notice::Expired(id) => {
+            Notice::Expired(id, _) => {
                 let is_due = self.deadlines.borrow()[&id] <= self.run.now();
                 assert!(is_due, "timer {id} fired early");
             }
