@@ -32,7 +32,7 @@ const SERVERS: [&str; 3] = ["a", "b", "c"];
 const SPARE: &str = "spare";
 const DISKLESS: [&str; 3] = ["reader", "worker", "guest"];
 
-type Numbers = Map<u32, u32>;
+type StoredMap = Map<u32, u32>;
 
 collection!(Cache = Map<u32, u32>, "cache", in_memory);
 
@@ -78,7 +78,7 @@ impl MixedCluster {
         config: &CollectionConfig,
     ) -> Result<Vec<MapWriter<u32, u32>>, Error> {
         let nodes = SERVERS.map(|host| self.node(host));
-        let open = |node| Numbers::builder(node, name).with_config(config.clone());
+        let open = |node| StoredMap::builder(node, name).with_config(config.clone());
         let maps = nodes.iter().map(|node| open(node).online_writer());
         let maps = soon(try_join_all(maps)).await?;
         until(|| maps.iter().all(|map| map.status().voters.len() == 3)).await;
@@ -165,8 +165,8 @@ fn until(mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
     })
 }
 
-fn map(node: &Network) -> CollectionBuilder<'_, Numbers> {
-    Numbers::builder(node, "map")
+fn map(node: &Network) -> CollectionBuilder<'_, StoredMap> {
+    StoredMap::builder(node, "map")
 }
 
 fn without_vote() -> CollectionConfig {
@@ -212,7 +212,7 @@ fn assert_stored_by_default(setup: StorageSetup) {
                 drop(soon(locks(&guest).client().await?.lock(1)).await?);
             }
 
-            let lossy = Numbers::builder(&node, "lossy").with_config(recovering.clone());
+            let lossy = StoredMap::builder(&node, "lossy").with_config(recovering.clone());
             for volatile in [
                 soon(Cache::online_writer(&node)).await?,
                 soon(lossy.online_writer()).await?,
@@ -234,8 +234,8 @@ fn a_node_with_a_data_directory_stores_every_kind_of_group() {
 fn hosts_store_their_groups_or_follow_them_without_a_disk() {
     run(StorageSetup::default(), async |cluster| {
         let [stored, diskless] = [SPARE, "worker"].map(|host| cluster.node(host));
-        stored.host::<Numbers>("map", CollectionConfig::default())?;
-        diskless.host::<Numbers>("map", without_vote().with_min_voters(3))?;
+        stored.host::<StoredMap>("map", CollectionConfig::default())?;
+        diskless.host::<StoredMap>("map", without_vote().with_min_voters(3))?;
         let created = soon(map(&cluster.node("a")).online_writer()).await?;
         created.insert(1, 310).await?;
         until(|| created.status().replicas == 2 && diskless.groups().joined().len() == 1).await;

@@ -15,12 +15,12 @@ use smalti_core::{Network, UniqueId};
 use smalti_sim::{Simulation, sleep};
 
 /// A set that also inserts `error` with each number.
-struct Numbers {
+struct NumberSet {
     all: HashSet<u64>,
     error: u64,
 }
 
-impl StateMachine for Numbers {
+impl StateMachine for NumberSet {
     type Command = u64;
     type Output = ();
     type Query = ();
@@ -62,7 +62,7 @@ fn check(builds: [Build; 3], expected: [bool; 3]) {
                     let all = HashSet::new();
                     let group = network.groups().with_key(GroupKey::named("numbers"));
                     let group = group
-                        .with_state_machine(Numbers { all, error })
+                        .with_state_machine(NumberSet { all, error })
                         .with_consensus_config(
                             ConsensusConfig::default().with_snapshot_interval(16),
                         )
@@ -94,7 +94,7 @@ fn check(builds: [Build; 3], expected: [bool; 3]) {
 }
 
 async fn assert_reports(
-    (network, group): &(Network, Group<Numbers>),
+    (network, group): &(Network, Group<NumberSet>),
     inspector: &Network,
     version: WireVersion,
     has_diverged: bool,

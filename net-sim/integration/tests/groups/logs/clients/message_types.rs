@@ -16,12 +16,12 @@ use super::super::cluster::{LOG, LogCluster, run};
 use super::super::{SECOND, soon, until};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum Old {
+enum OldMessage {
     Paid(u64),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-enum New {
+enum NewMessage {
     Paid(u64),
     Refunded(u64),
 }
@@ -56,29 +56,29 @@ fn assert_refused<T>(result: Result<T, LogError>) {
 #[test]
 pub(in super::super) fn a_gateway_refuses_a_message_that_it_cannot_decode() {
     run(2, async |cluster| {
-        let log = member::<Old>(cluster, "a").await?;
+        let log = member::<OldMessage>(cluster, "a").await?;
         let mut consumer = log.consumer().start(Start::Oldest).build()?;
-        let new = client::<New>(cluster).await?;
+        let new = client::<NewMessage>(cluster).await?;
         let keyed = new.with_key("order");
-        assert_refused(new.append(New::Refunded(0)).await);
-        assert_refused(keyed.append(New::Refunded(0)).await);
-        assert_refused(new.append_with_id("id", New::Refunded(0)).await);
-        assert_refused(new.append_once("shop", 0, New::Refunded(0)).await);
+        assert_refused(new.append(NewMessage::Refunded(0)).await);
+        assert_refused(keyed.append(NewMessage::Refunded(0)).await);
+        assert_refused(new.append_with_id("id", NewMessage::Refunded(0)).await);
+        assert_refused(new.append_once("shop", 0, NewMessage::Refunded(0)).await);
         // The cause quotes this string, which must not displace the remedies.
         assert_refused(client(cluster).await?.append("x".repeat(5_000)).await);
 
         // The refusals have used no offset, id or sequence number.
-        assert_eq!(keyed.append(New::Paid(0)).await?, 0);
+        assert_eq!(keyed.append(NewMessage::Paid(0)).await?, 0);
         assert_eq!(
-            new.append_with_id("id", New::Paid(1)).await?,
-            Appended::New(1)
+            new.append_with_id("id", NewMessage::Paid(1)).await?,
+            Appended::NewMessage(1)
         );
         assert_eq!(
-            new.append_once("shop", 0, New::Paid(2)).await?,
-            Appended::New(2)
+            new.append_once("shop", 0, NewMessage::Paid(2)).await?,
+            Appended::NewMessage(2)
         );
         for number in 0..3 {
-            assert_eq!(soon(consumer.recv()).await, Some(Old::Paid(number)));
+            assert_eq!(soon(consumer.recv()).await, Some(OldMessage::Paid(number)));
         }
         Ok(())
     });
@@ -87,20 +87,20 @@ pub(in super::super) fn a_gateway_refuses_a_message_that_it_cannot_decode() {
 #[test]
 fn refused_messages_neither_fail_nor_reorder_the_others() {
     run(2, async |cluster| {
-        let log = member::<Old>(cluster, "a").await?;
-        let new = client::<New>(cluster).await?;
+        let log = member::<OldMessage>(cluster, "a").await?;
+        let new = client::<NewMessage>(cluster).await?;
         // One round trip for each refusal would exceed the command timeout.
         cluster
             .control()
             .path("a", "b", LinkFaults::constant(SECOND / 10));
         let count = 2_500;
-        let messages = (0..count).flat_map(|it| [New::Refunded(it), New::Paid(it)]);
+        let messages = (0..count).flat_map(|it| [NewMessage::Refunded(it), NewMessage::Paid(it)]);
         let mut results = new.append_many(messages).await.into_iter();
         let mut consumer = log.consumer().start(Start::Oldest).build()?;
         for number in 0..count {
             assert_refused(results.next().ok_or("a result is missing")?);
             assert_eq!(results.next(), Some(Ok(number)));
-            assert_eq!(soon(consumer.recv()).await, Some(Old::Paid(number)));
+            assert_eq!(soon(consumer.recv()).await, Some(OldMessage::Paid(number)));
         }
         Ok(())
     });
@@ -134,7 +134,7 @@ fn a_member_with_any_message_accepts_everything() {
 
     run(2, async |cluster| {
         let log = member::<AnyMessage>(cluster, "a").await?;
-        append(cluster, New::Refunded(0)).await?;
+        append(cluster, NewMessage::Refunded(0)).await?;
         append(cluster, Bytes::from_static(&[0xc1])).await?;
         append(cluster, BTreeMap::from([((1_u8, 2_u8), f64::NAN)])).await?;
         append(cluster, u128::MAX).await?;
@@ -149,15 +149,15 @@ fn a_member_with_any_message_accepts_everything() {
 fn a_member_accepts_each_type_with_which_its_node_has_opened_the_log() {
     run(2, async |cluster| {
         // The member outlives its handle, and so does its type.
-        drop(member::<Old>(cluster, "a").await?);
-        let new = client::<New>(cluster).await?;
-        assert_refused(new.append(New::Refunded(0)).await);
+        drop(member::<OldMessage>(cluster, "a").await?);
+        let new = client::<NewMessage>(cluster).await?;
+        assert_refused(new.append(NewMessage::Refunded(0)).await);
         let _texts = member::<String>(cluster, "a").await?;
-        assert_refused(new.append(New::Refunded(0)).await);
-        assert_eq!(new.append(New::Paid(0)).await?, 0);
+        assert_refused(new.append(NewMessage::Refunded(0)).await);
+        assert_eq!(new.append(NewMessage::Paid(0)).await?, 0);
         assert_eq!(client(cluster).await?.append("text".to_owned()).await?, 1);
         let _any = member::<AnyMessage>(cluster, "a").await?;
-        assert_eq!(new.append(New::Refunded(2)).await?, 2);
+        assert_eq!(new.append(NewMessage::Refunded(2)).await?, 2);
         Ok(())
     });
 }
@@ -167,16 +167,16 @@ fn a_host_checks_messages_once_its_node_has_opened_the_log() {
     run(3, async |cluster| {
         let host = cluster.node("c");
         host.host_logs(LOG, CollectionConfig::default(), Retention::default())?;
-        let creator = member::<Old>(cluster, "a").await?;
+        let creator = member::<OldMessage>(cluster, "a").await?;
         until(|| !host.groups().joined().is_empty()).await;
-        creator.append(Old::Paid(0)).await?;
+        creator.append(OldMessage::Paid(0)).await?;
         smalti_sim::sleep(10 * SECOND).await;
         creator.leave().await?;
 
-        let new = client::<New>(cluster).await?;
-        assert_eq!(new.append(New::Refunded(1)).await?, 1);
-        let _log = member::<Old>(cluster, "c").await?;
-        assert_refused(new.append(New::Refunded(2)).await);
+        let new = client::<NewMessage>(cluster).await?;
+        assert_eq!(new.append(NewMessage::Refunded(1)).await?, 1);
+        let _log = member::<OldMessage>(cluster, "c").await?;
+        assert_refused(new.append(NewMessage::Refunded(2)).await);
         Ok(())
     });
 }
@@ -184,8 +184,8 @@ fn a_host_checks_messages_once_its_node_has_opened_the_log() {
 #[test]
 fn a_client_requeues_a_dead_letter_that_its_gateway_cannot_decode() {
     run(3, async |cluster| {
-        let _log = member::<Old>(cluster, "a").await?;
-        let new = client::<New>(cluster).await?;
+        let _log = member::<OldMessage>(cluster, "a").await?;
+        let new = client::<NewMessage>(cluster).await?;
         let mut worker = new.consumer_group("mailer").join().await?;
         let node = cluster.node("c");
         let config = CollectionConfig::default().without_vote();
@@ -193,12 +193,12 @@ fn a_client_requeues_a_dead_letter_that_its_gateway_cannot_decode() {
             .with_config(config)
             .online_writer()
             .await?;
-        producer.append(New::Refunded(0)).await?;
+        producer.append(NewMessage::Refunded(0)).await?;
         producer.leave().await?;
 
         soon(worker.recv()).await?.reject("later").await?;
         assert_eq!(new.requeue_dead_letters("mailer", ..).await?, 1);
-        assert_eq!(soon(worker.recv()).await?.message, New::Refunded(0));
+        assert_eq!(soon(worker.recv()).await?.message, NewMessage::Refunded(0));
         Ok(())
     });
 }

@@ -20,20 +20,20 @@ use super::super::cluster::{LogCluster, run, run_with};
 const USERS: &str = "users";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Old {
+struct OldUser {
     logins: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct New {
+struct NewUser {
     logins: u64,
     blocked: Option<String>,
 }
 
-const OLD: Old = Old { logins: 0 };
+const OLD: OldUser = OldUser { logins: 0 };
 
-fn blocked() -> New {
-    New {
+fn blocked() -> NewUser {
+    NewUser {
         logins: 0,
         blocked: Some("fraud".to_owned()),
     }
@@ -43,8 +43,8 @@ fn eve() -> String {
     "eve".to_owned()
 }
 
-fn log_in(user: Option<Old>) -> Option<Old> {
-    user.map(|Old { logins }| Old { logins: logins + 1 })
+fn log_in(user: Option<OldUser>) -> Option<OldUser> {
+    user.map(|OldUser { logins }| OldUser { logins: logins + 1 })
 }
 
 async fn open<V: Value>(cluster: &LogCluster, host: &str) -> Result<MapWriter<String, V>, Error> {
@@ -54,7 +54,7 @@ async fn open<V: Value>(cluster: &LogCluster, host: &str) -> Result<MapWriter<St
 }
 
 /// Opens the map with the new type on `a`, and stores a value with the new field.
-async fn open_new(cluster: &LogCluster) -> Result<MapWriter<String, New>, Error> {
+async fn open_new(cluster: &LogCluster) -> Result<MapWriter<String, NewUser>, Error> {
     let new = open(cluster, "a").await?;
     new.insert(eve(), blocked()).await?;
     Ok(new)
@@ -88,7 +88,7 @@ where
     assert_explains(error, location);
 }
 
-async fn assert_updates_fail<A>(old: &Writer<Map<String, Old>, A>) {
+async fn assert_updates_fail<A>(old: &Writer<Map<String, OldUser>, A>) {
     // These updates are combined.
     let (changed, unchanged, removed) = join3(
         old.update(eve(), log_in),
@@ -108,8 +108,8 @@ async fn assert_updates_fail<A>(old: &Writer<Map<String, Old>, A>) {
 pub(in super::super) fn assert_updates_erase_no_field(config: ConsensusConfig) {
     run_with(3, config, async |cluster| {
         let new = open_new(cluster).await?;
-        let member = open::<Old>(cluster, "b").await?;
-        let client = Map::<String, Old>::builder(&cluster.node("c"), USERS)
+        let member = open::<OldUser>(cluster, "b").await?;
+        let client = Map::<String, OldUser>::builder(&cluster.node("c"), USERS)
             .client()
             .await?;
         assert_updates_fail(&member).await;
@@ -118,7 +118,7 @@ pub(in super::super) fn assert_updates_erase_no_field(config: ConsensusConfig) {
 
         client.insert(eve(), OLD).await?;
         let updated = member.update(eve(), log_in).await?;
-        assert_eq!(updated.output, Some(Old { logins: 1 }));
+        assert_eq!(updated.output, Some(OldUser { logins: 1 }));
         Ok(())
     });
 }
@@ -128,9 +128,9 @@ fn an_update_erases_no_unknown_field() {
     assert_updates_erase_no_field(ConsensusConfig::default());
 }
 
-async fn assert_conditions_fail<A>(old: &Writer<Map<String, Old>, A>) -> AppResult {
+async fn assert_conditions_fail<A>(old: &Writer<Map<String, OldUser>, A>) -> AppResult {
     let location = r#"value at "eve" has"#;
-    for new in [Some(Old { logins: 1 }), Some(OLD), None] {
+    for new in [Some(OldUser { logins: 1 }), Some(OLD), None] {
         assert_condition_fails(old.compare_exchange(eve(), Some(OLD), new).await, location);
     }
     let mut required = old.batch();
@@ -143,7 +143,7 @@ async fn assert_conditions_fail<A>(old: &Writer<Map<String, Old>, A>) -> AppResu
     exchanged.insert("ada".to_owned(), OLD);
     assert_condition_fails(old.commit(exchanged).await, location);
     // A value that differs in a known field is an ordinary mismatch.
-    let other = old.compare_exchange(eve(), Some(Old { logins: 9 }), None);
+    let other = old.compare_exchange(eve(), Some(OldUser { logins: 9 }), None);
     assert_eq!(other.await?.err().map(|it| it.output), Some(Some(OLD)));
     Ok(())
 }
@@ -151,8 +151,8 @@ async fn assert_conditions_fail<A>(old: &Writer<Map<String, Old>, A>) -> AppResu
 pub(in super::super) fn assert_conditions_erase_no_field(config: ConsensusConfig) {
     run_with(3, config, async |cluster| {
         let new = open_new(cluster).await?;
-        assert_conditions_fail(&open::<Old>(cluster, "b").await?).await?;
-        let client = Map::<String, Old>::builder(&cluster.node("c"), USERS)
+        assert_conditions_fail(&open::<OldUser>(cluster, "b").await?).await?;
+        let client = Map::<String, OldUser>::builder(&cluster.node("c"), USERS)
             .client()
             .await?;
         assert_conditions_fail(&client).await?;
@@ -172,15 +172,23 @@ fn the_exchanges_of_cells_and_queues_erase_no_unknown_field() {
     type Jobs<V> = PriorityQueue<u8, u8, V>;
     run(2, async |cluster| {
         let [first, second] = ["a", "b"].map(|host| cluster.node(host));
-        let new = Cell::<New>::builder(&first, USERS).online_writer().await?;
+        let new = Cell::<NewUser>::builder(&first, USERS)
+            .online_writer()
+            .await?;
         new.write(blocked()).await?;
-        let old = Cell::<Old>::builder(&second, USERS).online_writer().await?;
+        let old = Cell::<OldUser>::builder(&second, USERS)
+            .online_writer()
+            .await?;
         assert_condition_fails(old.compare_exchange(Some(OLD), None).await, "value has");
         assert_eq!(new.strong().await?.read(), Some(&blocked()));
 
-        let new = Jobs::<New>::builder(&first, USERS).online_writer().await?;
+        let new = Jobs::<NewUser>::builder(&first, USERS)
+            .online_writer()
+            .await?;
         new.insert(0, 7, blocked()).await?;
-        let old = Jobs::<Old>::builder(&second, USERS).online_writer().await?;
+        let old = Jobs::<OldUser>::builder(&second, USERS)
+            .online_writer()
+            .await?;
         let exchanged = old.compare_exchange_value(7, OLD, Some(OLD)).await;
         assert_condition_fails(exchanged, "value at 7 has");
         old.update_priority(7, 1).await?;
@@ -197,7 +205,7 @@ fn the_error_names_only_the_start_of_a_long_key() {
             .await?
             .insert(key.clone(), blocked())
             .await?;
-        let old = open::<Old>(cluster, "b").await?;
+        let old = open::<OldUser>(cluster, "b").await?;
         let error = old.update(key, log_in).await.unwrap_err();
         assert!(error.to_string().len() < 1_500);
         assert_explains(error, "kkk");
@@ -211,7 +219,7 @@ fn a_stale_replica_fails_no_write_to_a_value_that_was_replaced() {
         let new = open_new(cluster).await?;
         let config = CollectionConfig::default().without_vote();
         let node = cluster.node("b");
-        let builder = Map::<String, Old>::builder(&node, USERS).with_config(config);
+        let builder = Map::<String, OldUser>::builder(&node, USERS).with_config(config);
         let old = builder.online_writer().await?;
         cluster
             .control()
@@ -220,7 +228,7 @@ fn a_stale_replica_fails_no_write_to_a_value_that_was_replaced() {
             let written = new.insert(eve(), blocked()).await?;
             old.when().reaches(written.version).await?;
             let blocked = None;
-            let replaced = new.insert(eve(), New { logins: 0, blocked }).await?;
+            let replaced = new.insert(eve(), NewUser { logins: 0, blocked }).await?;
             assert_ne!(old.version(), Some(replaced.version));
             if uses_update {
                 old.update(eve(), log_in).await?;
@@ -228,7 +236,7 @@ fn a_stale_replica_fails_no_write_to_a_value_that_was_replaced() {
                 let exchanged = old.compare_exchange(eve(), Some(OLD), log_in(Some(OLD)));
                 assert!(exchanged.await?.is_ok());
             }
-            assert_eq!(old.get("eve"), Some(Old { logins: 1 }));
+            assert_eq!(old.get("eve"), Some(OldUser { logins: 1 }));
         }
         Ok(())
     });
@@ -236,12 +244,12 @@ fn a_stale_replica_fails_no_write_to_a_value_that_was_replaced() {
 
 #[test]
 fn only_a_handle_that_opts_in_drops_unknown_fields() {
-    smalti_core::collection!(Users = Map<String, Old>, "users", drop_unknown_fields);
+    smalti_core::collection!(Users = Map<String, OldUser>, "users", drop_unknown_fields);
     run(3, async |cluster| {
         let new = open_new(cluster).await?;
         let member = Users::builder(&cluster.node("b")).online_writer().await?;
         let client = Users::builder(&cluster.node("c")).client().await?;
-        assert_updates_fail(&open::<Old>(cluster, "b").await?).await;
+        assert_updates_fail(&open::<OldUser>(cluster, "b").await?).await;
 
         member.update(eve(), log_in).await?;
         new.insert(eve(), blocked()).await?;
@@ -292,8 +300,8 @@ fn another_encoding_of_the_same_data_can_be_updated() {
     }
 
     let blocked = None;
-    assert_harmless::<_, Old>(New { logins: 0, blocked });
-    assert_harmless::<_, New>(OLD);
+    assert_harmless::<_, OldUser>(NewUser { logins: 0, blocked });
+    assert_harmless::<_, NewUser>(OLD);
     assert_harmless::<_, WithDefault>(OLD);
     assert_harmless::<_, HashMap<u8, u8>>(BTreeMap::from_iter((0..32_u8).map(|it| (it, it))));
 }
