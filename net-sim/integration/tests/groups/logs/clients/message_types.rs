@@ -71,11 +71,11 @@ pub(in super::super) fn a_gateway_refuses_a_message_that_it_cannot_decode() {
         assert_eq!(keyed.append(NewMessage::Paid(0)).await?, 0);
         assert_eq!(
             new.append_with_id("id", NewMessage::Paid(1)).await?,
-            Appended::NewMessage(1)
+            Appended::New(1)
         );
         assert_eq!(
             new.append_once("shop", 0, NewMessage::Paid(2)).await?,
-            Appended::NewMessage(2)
+            Appended::New(2)
         );
         for number in 0..3 {
             assert_eq!(soon(consumer.recv()).await, Some(OldMessage::Paid(number)));
