@@ -25,7 +25,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::ReleaseRaisedEarly,
         "settings/an_upgrade_can_be_rolled_back",
-        "rules of release 4",
+        "the group uses rules release 4",
     ),
     (
         Mutant::PassiveCompactsWithoutEvents,
