@@ -12,7 +12,7 @@ use smalti::{Network, NetworkId, Random, SecretKey};
 use crate::nodes::bounded;
 
 /// Routes all other addresses to the interface `near`, and runs the arguments. Without ARP and
-/// link-local addresses, the kernel sends nothing by itself. No packet leaves the namespace.
+/// link-local addresses, the kernel generates no traffic. No packet leaves the namespace.
 const SETUP: &str = r#"
     set -e
     PATH=$PATH:/usr/sbin:/sbin

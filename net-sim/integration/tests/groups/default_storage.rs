@@ -344,7 +344,7 @@ fn assert_voters_need_a_disk(setup: StorageSetup) {
         refused(CollectionConfig::default()).await;
         refused(in_memory().without_vote()).await;
 
-        // The same holds if the node already has a reader, which must not be affected.
+        // This also applies if the node already has a reader, which must not be affected.
         let reader = soon(map(&node).online_reader()).await?;
         refused(CollectionConfig::default()).await;
         refused(in_memory().without_vote()).await;
