@@ -452,6 +452,7 @@ mutants! {
     NewMessageSentToOldPeer: "a member receives no message of a later wire version than its own",
     ReleaseRaisedEarly: "a group uses a new rules release only once an entry needs it",
     GuessableNetworkExposed: "a node of a guessable network uses only the loopback interface",
+    DefaultNameOmitsAddress: "machines with one host name give their nodes distinct names",
     DropSkipsShutdown: "returning from `main` waits for the shutdown of the node",
     DataDirectoryUnused: "a node with a data directory stores its groups by default",
     VoterAdoptsStorage: "only a member that cannot vote adopts the storage of its group",

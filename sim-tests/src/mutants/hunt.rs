@@ -373,6 +373,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // Simulated nodes are not protected, and their drops never block.
         | Mutant::GuessableNetworkExposed
         | Mutant::DropSkipsShutdown
+        // Simulated hosts have distinct names.
+        | Mutant::DefaultNameOmitsAddress
         // No campaign has idle groups on a full disk.
         | Mutant::FullDiskNotCleaned
         // Few seeds abandon a snapshot whose space the same commit needs.
