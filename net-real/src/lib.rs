@@ -98,8 +98,7 @@
 //!   this requires that a command emits the same events in every version of the application.
 //! - **The majority stays available.** During a partition, the side with a majority of a group's
 //!   voters continues to commit writes. The minority cannot commit, and reports that it has lost
-//!   quorum. After 60 s, a side without a member can create an in-memory group again, which causes
-//!   a split brain.
+//!   quorum. However long the partition lasts, no other side creates the group again.
 //! - **Connections are encrypted and authenticated** with TLS 1.3. A node's [`PeerId`] is its
 //!   public key.
 //!

@@ -134,10 +134,10 @@ impl<'a> Admin<'a> {
 
     /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
     ///
-    /// Use this method if all disks of a durable group are lost, if a bootstrap peer is missing at
-    /// the first start, or with [`join_only`](crate::groups::GroupBuilder::join_only). Call it on
-    /// one node only. If the group still exists elsewhere, the two generations conflict when they
-    /// meet. The method returns once the creation has begun; wait for
+    /// Use this method if the node is [waiting](crate::groups::Waiting) for members or bootstrap
+    /// peers that will never return, or with [`join_only`](crate::groups::GroupBuilder::join_only).
+    /// Call it on one node only. If the group still exists elsewhere, the two generations conflict
+    /// when they meet. The method returns once the creation has begun; wait for
     /// [`online`](crate::groups::GroupConditions::online).
     ///
     /// # Errors

@@ -298,8 +298,9 @@ impl NetworkBuilder {
     /// and may omit the id if the network has a [secret](Self::with_network_secret). See
     /// [`BootstrapPeer`] for the format.
     ///
-    /// The peers forget an in-memory group whose members have been unreachable for 60 s. A side of
-    /// a partition without a member can then create that group again.
+    /// If the only entry is the id of a node that has a new key at each start, this node takes over
+    /// that peer's list, or acts like a node without a list if the peer has none. Such a peer may
+    /// therefore leave or crash. No other list is ever replaced.
     ///
     /// If an entry is a bare `PeerId`, the node looks up its address using mDNS and, if enabled,
     /// the [DHT](Self::with_dht). It logs a warning if it has found no peer after 10 s.
@@ -339,9 +340,7 @@ impl NetworkBuilder {
     /// Sets the minimum number of bootstrap peers that must agree before this node creates a group.
     ///
     /// Use this option if a DNS name may resolve to only some of the nodes during the first start.
-    /// By default there is no minimum, and a node whose only bootstrap peer has been unreachable
-    /// for 60 s may create new in-memory groups without that peer. Setting a minimum also prevents
-    /// this.
+    /// By default there is no minimum.
     pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self

@@ -297,9 +297,9 @@ pub(crate) enum Command {
 pub(crate) enum GroupCommand {
     /// Create an empty group without a bootstrap quorum
     ///
-    /// Use this command if all disks of a durable group are lost and there is no backup, if a
-    /// bootstrap peer is missing at the first start, or if the nodes use join_only. At least one
-    /// node must have opened the group and be waiting for it.
+    /// Use this command if the nodes are waiting for members or bootstrap peers that will never
+    /// return, or if they use join_only. At least one node must have opened the group and be
+    /// waiting for it.
     ///
     /// Example: smalti group create log:orders
     Create(OperatorArguments),

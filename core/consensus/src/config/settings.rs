@@ -196,8 +196,11 @@ pub struct Config {
     /// its unreachable voters. Only an operator may recover durable data, so a group with this
     /// setting is in memory by default, and fails to open with [`Storage::Durable`].
     ///
-    /// A forced recovery loses the writes that only those voters have stored, and causes a split
-    /// brain if they are still running. With `None`, the group waits for the voters or for an
+    /// A node that cannot create the group, because bootstrap peers or registered voters are
+    /// unreachable, also creates it after this time, but not before 60 s.
+    ///
+    /// Both actions lose the writes that only the unreachable nodes have stored, and cause a split
+    /// brain if those nodes are still running. With `None`, the group waits for them or for an
     /// operator. If the voters of an in-memory group are proved to have failed permanently, the
     /// group recovers immediately regardless of this setting. Default: `None`.
     #[serde(with = "humantime_serde")]
