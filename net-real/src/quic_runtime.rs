@@ -230,6 +230,14 @@ impl Transport for QuicRuntime {
         std::env::var("COMPUTERNAME").ok()
     }
 
+    fn executable_name(&self) -> Option<String> {
+        // The path is unknown in a container without `/proc`. The ports then depend only on the
+        // network.
+        let path = std::env::current_exe().unwrap_or_default();
+        let name = path.file_name().unwrap_or_default();
+        Some(name.to_string_lossy().into_owned())
+    }
+
     fn is_own_address(&self, ip: IpAddr) -> bool {
         interface_addresses().contains(&ip.to_canonical())
     }

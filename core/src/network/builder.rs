@@ -132,6 +132,7 @@ impl NetworkBuilder {
         };
         builder
             .with_addresses([(Ipv4Addr::LOCALHOST, 0).into()])
+            .without_name()
             .no_auto_bootstrap()
     }
 
@@ -141,8 +142,13 @@ impl NetworkBuilder {
     /// the pod name in a `StatefulSet`. In-memory groups use the name to recognize a process that
     /// has restarted with a new key, and then recover without an operator.
     ///
-    /// The default is `hostname:port` if the node listens on a [fixed port](Self::with_addresses)
-    /// and the host name is known and is not `localhost`. Otherwise the node has no name.
+    /// The default is `hostname:port` at a fixed port, and `hostname/address:port` at one of the
+    /// [default ports](Self::with_addresses). The longer form also applies if the host name is
+    /// `localhost`. A restarted process therefore has the name of its predecessor, unless its
+    /// address has changed or an earlier default port has become free.
+    ///
+    /// A node has no default name if all default ports are taken, or if it listens on all
+    /// interfaces of a machine that has neither a host name nor a network address.
     ///
     /// A name consists of 1 to 128 ASCII letters, digits and the characters `-_.:/`. With any other
     /// name, [`build`](Self::build) fails.
@@ -151,9 +157,11 @@ impl NetworkBuilder {
         self
     }
 
-    /// Starts the node without a [name](Self::with_name), even if it listens on a fixed port.
+    /// Starts the node without a [name](Self::with_name).
     ///
-    /// Use this if several machines share a host name, or if peers must not learn the host name.
+    /// Use this if the default names of several machines would be equal, or if peers must not learn
+    /// the host name. Groups then cannot recognize a restart of this node unless it retains its
+    /// key, so they may wait for an operator after it has crashed.
     pub fn without_name(mut self) -> Self {
         self.naming = Naming::Unnamed;
         self
@@ -251,8 +259,14 @@ impl NetworkBuilder {
 
     /// Sets the addresses to listen on. The node uses the first address that it can bind.
     ///
-    /// By default, the node listens at a free port on all interfaces, or only on loopback if it is
+    /// By default, the node listens on all interfaces, or only on loopback if it is
     /// [protected](Self::with_open_network).
+    ///
+    /// Without an address, or with port 0, the node takes the first free one of 64 consecutive
+    /// *default ports* between 49152 and 65535. They are derived from the network id and the file
+    /// name of the executable, so that a restarted process gets the same [name](Self::with_name).
+    /// The node takes any free port if all of them are taken, or if it does not use the default
+    /// name.
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
@@ -326,7 +340,7 @@ impl NetworkBuilder {
     /// The default is 15 s. It is 45 s if the node is listed by a DNS name, and 2 s if the node
     /// listens only on loopback. By default, a node skips the wait if no existing member can have
     /// it in its bootstrap list. This requires two conditions. The node's key must be newly
-    /// generated, so that it cannot be listed by id. In addition, its port must be ephemeral or the
+    /// generated, so that it cannot be listed by id. In addition, it must have no fixed port or the
     /// network must have no secret, so that it cannot be listed by address alone.
     ///
     /// Set the wait to zero if the bootstrap list covers every member. Otherwise, a wait that is

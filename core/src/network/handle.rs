@@ -146,8 +146,8 @@ pub(crate) struct NetworkParts {
 impl Network {
     /// Starts a node of the network `id` with the default settings.
     ///
-    /// The node has a new identity and listens at a free port. The future does not wait for any
-    /// peer.
+    /// The node has a new identity and listens at a [default port](NetworkBuilder::with_addresses).
+    /// The future does not wait for any peer.
     ///
     /// If `id` is a name, the node is [protected](NetworkBuilder::with_open_network), and meets
     /// only the nodes on this machine. If `id` is [generated](NetworkId::is_generated), the node

@@ -37,6 +37,7 @@
 pub(crate) mod backend;
 mod builder;
 mod config;
+mod default_ports;
 mod drop_wait;
 mod handle;
 mod hosting;

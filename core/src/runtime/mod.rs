@@ -112,6 +112,15 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Returns the file name of the running executable, from which the node derives its
+    /// [default ports](crate::NetworkBuilder::with_addresses).
+    ///
+    /// The default implementation returns `None`. A node without a fixed port then takes any free
+    /// port, and has no default name.
+    fn executable_name(&self) -> Option<String> {
+        None
+    }
+
     /// Returns whether `ip` belongs to an interface of this machine. The default implementation
     /// returns `false`.
     #[doc(hidden)]

@@ -33,6 +33,13 @@ pub trait Endpoint: Send + Sync + 'static {
     /// expanded to the addresses of the machine's interfaces.
     fn addresses(&self) -> Vec<SocketAddr>;
 
+    /// Returns the address for the default node name, which must not depend on the traffic that
+    /// has arrived. The default implementation returns the first address.
+    #[doc(hidden)]
+    fn primary_address(&self) -> Option<SocketAddr> {
+        self.addresses().first().copied()
+    }
+
     /// Waits until [`addresses`](Self::addresses) may have changed. Never completes if the
     /// addresses cannot change.
     fn addresses_changed(&self) -> BoxFuture<'_, ()>;

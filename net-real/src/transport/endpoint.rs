@@ -337,6 +337,12 @@ impl Endpoint for QuicEndpoint {
         reachable(bound, &interfaces, &self.socket.in_use())
     }
 
+    fn primary_address(&self) -> Option<SocketAddr> {
+        let bound = socket_address(&self.socket);
+        let interfaces = interfaces_of(bound, &self.interfaces);
+        reachable(bound, &interfaces, &[]).first().copied()
+    }
+
     fn addresses_changed(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if !socket_address(&self.socket).ip().is_unspecified() {

@@ -20,6 +20,7 @@ mod http;
 mod mdns;
 #[cfg(feature = "prometheus")]
 mod metrics;
+mod names;
 mod nodes;
 #[cfg(all(target_os = "linux", feature = "mdns"))]
 mod protected;

@@ -227,6 +227,11 @@ impl Transport for SimRuntime {
         Some(self.run.lock().host(self.boot.node).name.to_string())
     }
 
+    /// Returns a constant, so that a run does not depend on the name of the test binary.
+    fn executable_name(&self) -> Option<String> {
+        Some("simulation".to_owned())
+    }
+
     fn search_mdns(&self, presence: Presence) -> io::Result<Box<dyn LocalDiscovery>> {
         if !self.run.lock().uses_local_discovery {
             return Err(io::ErrorKind::Unsupported.into());

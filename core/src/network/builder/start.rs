@@ -22,7 +22,9 @@ use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIde
 use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
+use crate::network::default_ports::DefaultPorts;
 use crate::network::handle::NetworkParts;
+use crate::network::name::Binding;
 use crate::relays::RelayProtocol;
 use crate::runtime::{
     DhtKeys, Disk, Endpoint, EndpointConfig, LocalDiscovery, MergedDiscovery, OpenStore, Presence,
@@ -101,9 +103,7 @@ impl NetworkBuilder {
             store.close().await;
         }
         let (endpoint, local_discovery) = bound?;
-        let name = self
-            .naming
-            .resolve(runtime.host_name(), &self.addresses, &endpoint.addresses());
+        let name = self.name(&*runtime, &*endpoint);
 
         let local = LocalIdentity {
             peer: state.secret_key.peer_id(),
@@ -241,6 +241,21 @@ impl NetworkBuilder {
         })
     }
 
+    fn default_ports(&self, runtime: &dyn Runtime) -> Option<DefaultPorts> {
+        self.naming.default_ports(runtime, self.network)
+    }
+
+    /// Returns the name of the node that listens at `endpoint`.
+    fn name(&self, runtime: &dyn Runtime, endpoint: &dyn Endpoint) -> Option<Arc<str>> {
+        let default_ports = self.default_ports(runtime);
+        let binding = endpoint.primary_address().map(|bound| Binding {
+            requested: &self.addresses,
+            default_ports: default_ports.as_ref(),
+            bound,
+        });
+        self.naming.resolve(runtime.host_name(), binding)
+    }
+
     /// Validates the settings and returns the discovery configuration.
     fn validate(&self) -> Result<Config, Error> {
         let config = self
@@ -352,10 +367,14 @@ impl NetworkBuilder {
         config: &Config,
         secrets: &[NetworkSecret],
     ) -> Result<(Arc<dyn Endpoint>, Option<Box<dyn LocalDiscovery>>), Error> {
+        let addresses = match self.default_ports(runtime) {
+            Some(ports) => ports.candidates(&self.addresses),
+            None => self.addresses.clone(),
+        };
         let endpoint = runtime
             .bind(EndpointConfig {
                 secret_key: secret_key.clone(),
-                addresses: self.addresses.clone(),
+                addresses,
                 protocols: protocols.names(),
                 tuning: self.tuning,
             })

@@ -82,6 +82,12 @@ fn a_majority_that_restarts_under_the_same_names_recovers_automatically() {
 }
 
 #[test]
+fn a_majority_that_restarts_at_its_default_ports_recovers_automatically() {
+    let outage = outage(0, |builder, _| builder.with_addresses([]));
+    assert!(outage.is_some_and(|it| it < Duration::from_secs(15)));
+}
+
+#[test]
 fn a_majority_without_names_or_with_one_shared_name_waits_for_an_operator() {
     assert_eq!(outage(0, |builder, _| builder.without_name()), None);
     assert_eq!(outage(0, |builder, _| builder.with_name("app")), None);
