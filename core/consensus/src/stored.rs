@@ -158,6 +158,7 @@ records! {
         Tick(time: LogTime, limits: Box<EventLimits>),
         EventsLost(offsets: Range<u64>),
         Deleted,
+        RetainingSeal { target: Box<Summary> },
     }
     struct Genesis {
         group: GroupId,

@@ -440,8 +440,11 @@ impl CollectionConfig {
         }
         // The clock of a map's group measures nothing except TTLs.
         let is_map = kind == <Map<(), ()> as Collection>::KIND;
+        // The holders of a loser's leases can acquire them again, so a seal would preserve nothing.
+        let is_leases = kind == super::kinds::TypedLeases::<u8, u8>::KIND;
         Ok(group
             .counting_downtime(self.counts_downtime && is_map)
+            .discarding_on_conflict(is_leases)
             .with_validators(self.validators.clone())
             .with_consensus_config(self.consensus(groups.default_config()))
             .with_command_timeout(self.command_timeout))

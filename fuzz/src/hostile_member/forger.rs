@@ -366,7 +366,10 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             6 if self.chance(4) => Payload::EventsLost(self.number(0)..self.number(4)),
             6 => Payload::SnapshotPoint,
             11 => Payload::Rules(self.rules()),
-            7 | 8 => Payload::Sealed {
+            7 => Payload::RetainingSeal {
+                target: self.summary(),
+            },
+            8 => Payload::Sealed {
                 target: self.summary(),
             },
             9 | 10 => Payload::Reopened {

@@ -359,9 +359,10 @@ pub(crate) enum GroupCommand {
     DeclareLost(OperatorArguments),
     /// Resolve a conflict by keeping one of two generations
     ///
-    /// The writes of the discarded generation are removed from the group. Before that, each member
-    /// of that generation writes a backup file to its data directory. `smalti inspect` shows both
-    /// generations.
+    /// The writes of the discarded generation are removed from the group. Before that, each
+    /// durable member of that generation writes a backup file to its data directory. An in-memory
+    /// member writes none, so save its state first with `smalti group backup`. `smalti inspect`
+    /// shows both generations.
     ///
     /// Example: smalti group resolve log:orders --keep 4be1c07a52
     Resolve {

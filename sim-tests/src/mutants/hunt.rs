@@ -104,6 +104,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::AppliedAfterSeal
         | Mutant::ReadWhileSealed
         | Mutant::DurableLoserDiscarded
+        | Mutant::InMemoryLoserDiscarded
         | Mutant::ReplacedWithoutBackup
         | Mutant::BackupNotAwaited
         | Mutant::LeavesBeforeCommit => Some(SMALL),
@@ -206,6 +207,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::StreamTypeIgnored
         | Mutant::NewMessageSentToOldPeer
         | Mutant::ReleaseRaisedEarly
+        | Mutant::WritesInFlightDiscarded
+        | Mutant::LeavesForThirdGeneration
+        | Mutant::SealedLoserJoined
+        | Mutant::ConflictEndsWithLeader
         | Mutant::StateFingerprintsIgnored
         | Mutant::EventOrderIgnored
         | Mutant::DifferentBatchesMerged

@@ -202,7 +202,11 @@ pub struct Config {
     /// Both actions lose the writes that only the unreachable nodes have stored, and cause a split
     /// brain if those nodes are still running. With `None`, the group waits for them or for an
     /// operator. If the voters of an in-memory group are proved to have failed permanently, the
-    /// group recovers immediately regardless of this setting. Default: `None`.
+    /// group recovers immediately regardless of this setting.
+    ///
+    /// With this setting, the loser of a split brain also discards its writes and switches to the
+    /// winner, instead of being [sealed](crate::entries::Conflict). The setting of the loser's
+    /// leader decides. Default: `None`.
     #[serde(with = "humantime_serde")]
     pub recover_after: Option<Duration>,
     /// Whether commands are applied on a blocking thread instead of the group's async task.

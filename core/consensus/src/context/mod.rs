@@ -204,6 +204,18 @@ impl Context {
         self.disk.hard_state(hard_state);
     }
 
+    /// Returns the latest release of the rules that this node and all connected members support.
+    ///
+    /// Learners count, because they would stop at an unsupported release. So do the members of
+    /// other generations, which would ignore this one and never merge with it. A disconnected voter
+    /// does not count, because a single crash would then make a loser discard its writes. If that
+    /// voter returns with an earlier version, it reports that it needs an upgrade.
+    pub(crate) fn common_release(&self) -> u16 {
+        let known = self.peers.values().filter(|it| it.incarnation.is_some());
+        let releases = known.map(|peer| peer.supported_release);
+        releases.fold(self.capabilities.supported_release, u16::min)
+    }
+
     /// Sets the node's generation, and forgets the seal under which the node once left it.
     ///
     /// The node may become a voter again. If it still reported the seal, the other members would

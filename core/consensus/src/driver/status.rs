@@ -50,6 +50,9 @@ pub struct MemberOptions {
     /// Whether the group's clock counts the time in which all members were down, according to their
     /// wall clocks.
     pub counts_downtime: bool,
+    /// Whether an in-memory generation that this member leads discards its writes if it loses a
+    /// conflict, instead of waiting for an operator. `recover_after` has the same effect.
+    pub discards_on_conflict: bool,
     /// Whether the member lacks the application's state machine. A passive member votes, stores
     /// and serves the log, but applies no entry. It restores snapshots into the state that it was
     /// given, which may ignore them.
@@ -72,6 +75,7 @@ impl Default for MemberOptions {
             holds_events: false,
             retention: crate::entries::Retention::default(),
             counts_downtime: false,
+            discards_on_conflict: false,
             is_passive: false,
             requires_tickets: false,
             zone: None,

@@ -70,6 +70,28 @@ pub(crate) enum ConflictDecision {
     AwaitOperator,
 }
 
+/// What happens to the writes that only the loser of a conflict has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LoserPolicy {
+    /// The loser's members switch to the winner.
+    Discard,
+    /// The loser retains its state until an operator decides.
+    Retain,
+}
+
+impl LoserPolicy {
+    /// Returns the policy that the storage requires. An in-memory generation can still choose to
+    /// retain its writes.
+    pub(crate) fn of_storage(config: &Config) -> Self {
+        // Safety: only an operator may discard durable writes.
+        if config.storage == Storage::Durable && !mutant!(config, DurableLoserDiscarded) {
+            Self::Retain
+        } else {
+            Self::Discard
+        }
+    }
+}
+
 impl Summary {
     /// Returns a summary without writes, for a generation that was created at time zero.
     #[must_use]
@@ -130,8 +152,18 @@ impl Summary {
         (self.epoch, self.is_established, age, self.generation)
     }
 
+    /// Returns whether the storage permits this generation's members to switch to `other`.
+    pub(crate) fn may_switch_to(&self, other: &Self, config: &Config) -> bool {
+        self.decision(other, LoserPolicy::of_storage(config), config) == ConflictDecision::Switch
+    }
+
     /// Returns the action that this generation must take if it meets `other`.
-    pub(crate) fn decision(&self, other: &Self, config: &Config) -> ConflictDecision {
+    pub(crate) fn decision(
+        &self,
+        other: &Self,
+        policy: LoserPolicy,
+        config: &Config,
+    ) -> ConflictDecision {
         if self.generation == other.generation {
             return ConflictDecision::Stay;
         }
@@ -142,14 +174,11 @@ impl Summary {
         if !is_outranked && self.overrules == Some(other.generation) {
             return ConflictDecision::Stay;
         }
-        // Only an operator may discard durable writes.
-        let is_protected =
-            config.storage == Storage::Durable && !mutant!(config, DurableLoserDiscarded);
         match (other.includes(self, config), self.includes(other, config)) {
             (true, false) => ConflictDecision::Switch,
             (false, true) => ConflictDecision::Stay,
             _ if !is_outranked => ConflictDecision::Stay,
-            (false, false) if is_protected => ConflictDecision::AwaitOperator,
+            (false, false) if policy == LoserPolicy::Retain => ConflictDecision::AwaitOperator,
             _ => ConflictDecision::Switch,
         }
     }
@@ -176,7 +205,7 @@ impl Seal {
     }
 }
 
-/// The generation to which a durable generation with writes has lost a conflict.
+/// The generation to which a generation with writes has lost a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Winner {
     /// The generation.
@@ -209,11 +238,11 @@ impl GenerationPhase {
     }
 }
 
-/// A conflict between two generations of a durable group, in which each has writes that the other
-/// lacks.
+/// A conflict between two generations of a group, in which each has writes that the other lacks.
 ///
 /// The active generation stays available. The sealed generation keeps its data, but rejects
-/// commands and strong queries until an operator chooses which of the two to keep.
+/// commands and strong queries until an operator chooses which of the two to keep. A member of a
+/// sealed in-memory generation also leaves it by restarting, which discards the member's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Conflict {
     /// The generation that rejects commands.
@@ -291,11 +320,8 @@ mod tests {
     }
 
     fn decisions(one: Summary, other: Summary) -> (ConflictDecision, ConflictDecision) {
-        let config = Config {
-            storage: Storage::Durable,
-            ..Config::default()
-        };
-        (one.decision(&other, &config), other.decision(&one, &config))
+        let decide = |a: Summary, b| a.decision(&b, LoserPolicy::Retain, &Config::default());
+        (decide(one, other), decide(other, one))
     }
 
     #[test]
@@ -303,7 +329,7 @@ mod tests {
         let mut old = created(1, at(1, 5));
         let mut young = created(2, at(1, 900));
         assert_eq!(decisions(old, young), (Stay, AwaitOperator));
-        assert_eq!(young.decision(&old, &Config::default()), Switch);
+        assert!(young.may_switch_to(&old, &Config::default()));
         young.is_established = true;
         assert_eq!(decisions(old, young), (AwaitOperator, Stay));
         old.epoch = 1;

@@ -59,6 +59,7 @@ impl Entry {
                 | Payload::Deleted
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
+                | Payload::RetainingSeal { .. }
                 | Payload::Resolved { .. }
                 | Payload::Established
                 | Payload::SharedName(_)
@@ -95,7 +96,7 @@ pub enum Payload {
     },
     /// Lifts a seal, because no other generation has accepted this generation's members.
     Reopened {
-        /// The position of the `Sealed` entry. The entry has no effect on another seal.
+        /// The position of the entry that made the seal. Any other seal remains.
         seal: Position,
     },
     /// Records that an operator keeps this generation and discards another one.
@@ -117,6 +118,12 @@ pub enum Payload {
     EventsLost(std::ops::Range<u64>),
     /// Deletes the group. No member applies this entry or a later one, so no snapshot covers it.
     Deleted,
+    /// Like [`Sealed`](Self::Sealed), but an in-memory generation with writes that `target` lacks
+    /// retains them until an operator decides, as a durable one always does. Needs release 4.
+    RetainingSeal {
+        /// The latest known summary of the other generation.
+        target: Box<Summary>,
+    },
 }
 
 /// The retention limits, and the events that exceed them. They are part of the log, so that all

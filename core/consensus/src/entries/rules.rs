@@ -44,6 +44,9 @@ pub const RULES_RELEASE: u16 = 4;
 /// Smalti 0.1 cannot join or open a group of a later release, so such a group prevents a rollback.
 pub const INITIAL_RELEASE: u16 = 3;
 
+/// The release that [`RetainingSeal`](super::Payload::RetainingSeal) needs.
+pub(crate) const RETAINING_SEAL_RELEASE: u16 = 4;
+
 impl Rules {
     /// Returns why a node cannot follow these rules, given its state machine and the latest release
     /// that it supports.

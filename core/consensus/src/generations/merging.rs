@@ -6,8 +6,10 @@
 //! the leader's view nor on these messages. The members of a sealed generation switch to the winner
 //! once they have its snapshot. If no generation accepts them, the leader lifts the seal.
 //!
-//! A durable loser waits for an operator instead. The generation that the operator keeps appends
-//! [`Payload::Resolved`], and the discarded one learns of the decision from the next summary.
+//! A loser with writes that the winner lacks waits for an operator instead. The generation that the
+//! operator keeps appends [`Payload::Resolved`], and the discarded one learns of the decision from
+//! the next summary. A durable loser always waits. An in-memory loser waits if its leader has
+//! appended [`Payload::RetainingSeal`], which is the default.
 //!
 //! [`ConflictState`]: crate::replica::ConflictState
 
@@ -17,9 +19,9 @@ use smalti_base::time::{Duration, Instant};
 use super::GenerationScope;
 use super::seals::seal_to_leave_by;
 use super::switching::{SwitchReason, SwitchTarget};
-use crate::config::Config;
+use crate::config::{Config, Storage};
 use crate::context::Context;
-use crate::entries::{Conflict, Payload, Summary, Winner};
+use crate::entries::{Conflict, LoserPolicy, Payload, RETAINING_SEAL_RELEASE, Summary, Winner};
 use crate::ids::{Generation, Index, Member, Position};
 use crate::messages::{Merge, Message};
 use crate::node::LocalNode;
@@ -31,6 +33,9 @@ const REOPEN_TIMEOUTS: u32 = 4;
 /// A generation is established once it has had this many voters for [`ESTABLISHED_AFTER`].
 const ESTABLISHED_VOTERS: usize = 3;
 const ESTABLISHED_AFTER: Duration = Duration::from_secs(600);
+
+/// The leader must raise the rules to this release before it can append its seal.
+pub(crate) struct ReleaseNeeded(pub(crate) u16);
 
 /// The state of merging with other generations.
 #[derive(Debug, Default)]
@@ -148,21 +153,40 @@ impl MergeState {
         }
     }
 
-    /// Handles the summary of another generation.
+    /// Handles the summary of another generation, and appends a seal if this generation loses.
+    ///
+    /// # Errors
+    ///
+    /// Fails without a seal if the rules do not permit the entry yet. The next heartbeat then
+    /// requests another summary.
     pub(crate) fn on_summary(
         &mut self,
         scope: &mut GenerationScope<'_>,
         round: u64,
         target: Box<Summary>,
-    ) {
+    ) -> Result<(), ReleaseNeeded> {
         let ctx = &scope.node.ctx;
         let is_current = round == self.round
             && self.may_propose(scope)
             && !ctx.hard_state().deletions.contains(&target.generation);
         let status = scope.applied.status;
-        if is_current && status.yields_to(&ctx.config, scope.generation, &target) {
-            self.propose(scope, Payload::Sealed { target });
+        let policy = status.policy(&ctx.config);
+        if !is_current || !status.yields_to(&ctx.config, scope.generation, &target, policy) {
+            return Ok(());
         }
+        if policy == LoserPolicy::Retain
+            || chosen_policy(scope.node) == LoserPolicy::Discard
+            || !may_lose_writes(scope, &target)
+        {
+            self.propose(scope, Payload::Sealed { target });
+            return Ok(());
+        }
+        if scope.applied.rules.map(|it| it.release) < Some(RETAINING_SEAL_RELEASE) {
+            self.request_at = scope.now;
+            return Err(ReleaseNeeded(RETAINING_SEAL_RELEASE));
+        }
+        self.propose(scope, Payload::RetainingSeal { target });
+        Ok(())
     }
 
     // ---- Members of a sealed generation ----
@@ -281,6 +305,40 @@ impl MergeState {
             self.propose(scope, Payload::Resolved { discard, epoch });
         }
     }
+}
+
+/// Returns whether a node without a generation joins one that has lost a conflict to `winner`, if
+/// any.
+///
+/// Liveness: a restart must take a node out of a sealed in-memory generation. A rolling restart
+/// would otherwise preserve the seal.
+pub(crate) fn admits_members(config: &Config, winner: Option<Winner>) -> bool {
+    winner.is_none() || config.storage == Storage::Durable || mutant!(config, SealedLoserJoined)
+}
+
+/// Returns the policy that this node chooses for its generation, if the log has not decided it.
+pub(super) fn chosen_policy(node: &LocalNode) -> LoserPolicy {
+    let config = &node.ctx.config;
+    // Safety: acknowledged writes are discarded only if the application has agreed to lose them.
+    let may_discard = config.recover_after.is_some()
+        || node.options.discards_on_conflict
+        || mutant!(config, InMemoryLoserDiscarded);
+    if may_discard || node.ctx.common_release() < RETAINING_SEAL_RELEASE {
+        LoserPolicy::of_storage(config)
+    } else {
+        LoserPolicy::Retain
+    }
+}
+
+/// Returns whether `target` may lack a write that precedes the leader's next entry.
+fn may_lose_writes(scope: &GenerationScope<'_>, target: &Summary) -> bool {
+    let config = &scope.node.ctx.config;
+    let ours = scope.applied.status.summary(scope.generation);
+    // Safety: the commands that are in flight are acknowledged before the seal is applied.
+    let mut unapplied = scope.applied.remaining(scope.raft.log());
+    let has_commands = unapplied.any(|entry| matches!(entry.payload, Payload::Commands(_)))
+        && !mutant!(config, WritesInFlightDiscarded);
+    has_commands || !target.includes(&ours, config)
 }
 
 /// Returns the connected members of other generations, sorted by generation.

@@ -27,7 +27,7 @@ mod switching;
 use smalti_base::time::Instant;
 
 pub(crate) use self::confirmation::GenerationConfirmation;
-pub(crate) use self::merging::MergeState;
+pub(crate) use self::merging::{MergeState, ReleaseNeeded, admits_members};
 pub(crate) use self::recovery::{EmptyLog, RecoveryDecision, RecoveryState};
 pub(crate) use self::seals::on_seal_reported;
 pub(crate) use self::successors::reported_voters;

@@ -13,15 +13,15 @@ use smalti_base::mutant;
 use smalti_base::time::Instant;
 
 use super::GenerationScope;
-use super::merging::MergeState;
+use super::merging::{MergeState, chosen_policy};
 use super::recovery::RecoveryState;
 use super::seals::seal_to_leave_by;
 use crate::config::Config;
-use crate::context::Context;
 use crate::driver::StopReason;
-use crate::entries::{Ancestor, ConflictDecision, Seal};
+use crate::entries::{Ancestor, ConflictDecision, Seal, Summary};
 use crate::ids::{Generation, Index, Member};
 use crate::messages::Message;
+use crate::node::LocalNode;
 use crate::replica::DownloadedSnapshot;
 use crate::snapshots::{CatchUp, CatchUpOutput, Gap, download_buffer_len};
 use crate::storage::{Snapshot, chunk_digest};
@@ -190,10 +190,11 @@ impl GenerationSwitch {
     pub(crate) fn poll_snapshot(
         &mut self,
         now: Instant,
-        ctx: &Context,
+        node: &LocalNode,
         ours: Generation,
         merging: &mut MergeState,
     ) -> Result<Option<DownloadedSwitch>, StopReason> {
+        let ctx = &node.ctx;
         let Some((target, download)) = &mut self.download else {
             return Ok(None);
         };
@@ -225,7 +226,7 @@ impl GenerationSwitch {
             // generation won. Switching to that snapshot could discard the last copy of this
             // member's state.
             SwitchReason::Sealed(seal)
-                if seal.summary.decision(&summary, &ctx.config) != ConflictDecision::Switch
+                if !justifies_switch(node, &seal, &summary)
                     && !mutant!(ctx.config, LeavesWithLosingState) =>
             {
                 merging.record_failure(now, &ctx.config);
@@ -240,4 +241,15 @@ impl GenerationSwitch {
             ancestor,
         }))
     }
+}
+
+/// Returns whether a member that leaves under `seal` may replace its state with that of `theirs`.
+fn justifies_switch(node: &LocalNode, seal: &Seal, theirs: &Summary) -> bool {
+    let config = &node.ctx.config;
+    // Safety: the log has decided only about the generation that the seal names. Any other one may
+    // lack writes which that generation has.
+    if theirs.generation == seal.into || mutant!(config, LeavesForThirdGeneration) {
+        return seal.summary.may_switch_to(theirs, config);
+    }
+    seal.summary.decision(theirs, chosen_policy(node), config) == ConflictDecision::Switch
 }

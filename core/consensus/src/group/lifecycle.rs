@@ -11,6 +11,7 @@ use super::stage::{Ending, Stage};
 use crate::config::LeadershipPreference;
 use crate::context::{Context, Liveness, RaftPeer};
 use crate::driver::{Event, LeaveRefusal};
+use crate::generations::admits_members;
 use crate::ids::{Generation, Index, Member};
 use crate::member::GroupMember;
 use crate::messages::Intent;
@@ -245,9 +246,10 @@ fn has_replacement(ctx: &Context, member: &GroupMember) -> bool {
             || (member.applied().status.descends_from(&of)
                 && !mutant!(ctx.config, SurvivorsNotAwaited))
     };
+    // A peer without a generation is about to join this one, if it may.
+    let is_joinable = admits_members(&ctx.config, member.applied().status.winner());
     ctx.peers.values().any(|peer| {
-        // A peer without a generation is about to join this one.
-        peer.generation.is_none_or(is_ours)
+        peer.generation.map_or(is_joinable, is_ours)
             && peer.preference != LeadershipPreference::Observer
             && is_available(peer)
     })

@@ -8,7 +8,7 @@ use super::machine::GroupMachine;
 use super::stage::{Ending, Stage};
 use crate::driver::{Creation, Event, Output, StopReason};
 use crate::entries::Genesis;
-use crate::generations::GenerationConfirmation;
+use crate::generations::{GenerationConfirmation, admits_members};
 use crate::ids::{Generation, Index, Member, Term};
 use crate::member::{Exit, Goal, GroupMember, Replacement, ReplacementEnd, first_rules};
 use crate::messages::{Hello, Message};
@@ -118,7 +118,7 @@ impl GroupMachine {
         let has_log = hello.leader.is_some() || hello.commit.max(hello.recovered) > Index::ZERO;
         let is_dead = self.node.ctx.hard_state().deletions.contains(&generation)
             || (self.abandoned.0.contains(&generation) && !has_log);
-        if is_dead {
+        if is_dead || !admits_members(&self.node.ctx.config, hello.winner) {
             return;
         }
         self.enter(now, generation);

@@ -12,7 +12,7 @@ use super::{Exit, GroupMember, repair, scope};
 use crate::context::Context;
 use crate::driver::StopReason;
 use crate::entries::{Batch, INITIAL_RELEASE, Payload, SessionOwner};
-use crate::generations::{GenerationConfirmation, RecoveryState, on_seal_reported};
+use crate::generations::{GenerationConfirmation, RecoveryState, ReleaseNeeded, on_seal_reported};
 use crate::ids::{Generation, Index, Member, Position};
 use crate::messages::{
     Append, ClockReport, Envelope, ForceReason, Hello, Merge, Message, ReplicaDigest,
@@ -393,8 +393,13 @@ impl GroupMember {
                 self.expect_leader_response(now, &mut node.ctx);
             }
             Merge::Summary { round, summary } => {
-                self.merging
-                    .on_summary(&mut scope!(self, now, node), round, summary);
+                let scope = &mut scope!(self, now, node);
+                if let Err(ReleaseNeeded(release)) = self.merging.on_summary(scope, round, summary)
+                {
+                    let applied = self.applier.applied();
+                    self.rules
+                        .update(&mut node.ctx, &mut self.raft, applied, release);
+                }
             }
             Merge::Resolve {
                 keep,

@@ -7,7 +7,7 @@ use smalti_base::mutant;
 
 use crate::context::Context;
 use crate::entries::{INITIAL_RELEASE, Payload, Rules};
-use crate::ids::{Index, Member};
+use crate::ids::Index;
 use crate::raft::Raft;
 use crate::replica::AppliedLog;
 
@@ -28,7 +28,7 @@ pub(crate) fn first_rules(ctx: &Context) -> Rules {
 }
 
 /// Returns the release of a group that uses `active`, and whose next entry needs `needed`. All
-/// members support the releases up to `common`.
+/// connected members support the releases up to `common`.
 fn next_release(active: u16, needed: u16, common: u16) -> u16 {
     // Safety: a release that no entry needs would prevent a rollback without any gain. The release
     // never decreases, because the log may already contain entries that an earlier one lacks.
@@ -48,7 +48,7 @@ pub(super) struct RulesProposal {
 }
 
 impl RulesProposal {
-    /// Appends the rules of a leader that accepts commands, if they differ from the active rules.
+    /// Appends the rules of a leader, if they differ from the active rules.
     /// `needed` is the release that the leader's next entry needs. That entry must wait until the
     /// applied rules have its release.
     pub(super) fn update(
@@ -73,18 +73,7 @@ impl RulesProposal {
         if !raft.has_committed_in_term() || !is_applied {
             return;
         }
-        let supported_by = |member: Member| {
-            if member == ctx.me() {
-                Some(ctx.capabilities.supported_release)
-            } else {
-                ctx.peer(&member).map(|peer| peer.supported_release)
-            }
-        };
-        let voters = raft.configuration().voters.iter().copied();
-        // Learners count too, because they would stop at an unsupported release.
-        let members = voters.chain(ctx.members().map(|(member, _)| member));
-        let common = members.map(supported_by).min().flatten();
-        let common = common.unwrap_or_default();
+        let common = ctx.common_release();
         let needed = if mutant!(ctx.config, ReleaseRaisedEarly) {
             common
         } else {

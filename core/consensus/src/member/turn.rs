@@ -151,7 +151,7 @@ impl GroupMember {
         }
         match self
             .switch
-            .poll_snapshot(now, &node.ctx, self.generation, &mut self.merging)?
+            .poll_snapshot(now, node, self.generation, &mut self.merging)?
         {
             Some(switch) => {
                 self.begin_pending(now, node, PendingSnapshot::Switch(Box::new(switch)))

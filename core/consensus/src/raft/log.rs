@@ -159,6 +159,7 @@ impl Log {
             | Payload::Tick(..)
             | Payload::Rules(_)
             | Payload::Sealed { .. }
+            | Payload::RetainingSeal { .. }
             | Payload::Resolved { .. }
             | Payload::Established
             | Payload::SharedName(_)

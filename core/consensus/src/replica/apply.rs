@@ -21,8 +21,8 @@ use crate::backup::RestoreStep;
 use crate::config::{Config, Storage};
 use crate::driver::Replaced;
 use crate::entries::{
-    Ancestor, Batch, CommandsIter, Configuration, ConflictDecision, Entry, Payload, RULES_RELEASE,
-    Rules, SessionId, SessionOwner, Summary,
+    Ancestor, Batch, CommandsIter, Configuration, Entry, Payload, RULES_RELEASE, Rules, SessionId,
+    SessionOwner, Summary,
 };
 use crate::event_log::{EventDigest, EventEpoch};
 use crate::ids::{Generation, Index, LogTime, Member, Position, Sequence, Version};
@@ -416,6 +416,7 @@ impl Replica {
                 }
             }
             Payload::Sealed { .. }
+            | Payload::RetainingSeal { .. }
             | Payload::Reopened { .. }
             | Payload::Resolved { .. }
             | Payload::Established
@@ -692,7 +693,7 @@ impl Replica {
     /// Returns the position of a snapshot to which the members of the generation `loser` may
     /// switch. It is the latest snapshot if that suffices, and otherwise the current state.
     pub(crate) fn ensure_point_above(&mut self, loser: &Summary) -> Option<Position> {
-        let wins = |ours: Summary| loser.decision(&ours, &self.config) == ConflictDecision::Switch;
+        let wins = |ours: Summary| loser.may_switch_to(&ours, &self.config);
         if !wins(self.summary()?) {
             return None;
         }

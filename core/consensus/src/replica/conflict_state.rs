@@ -1,17 +1,18 @@
 //! The replicated state that decides conflicts between generations.
 //!
-//! The loser of a conflict appends [`Payload::Sealed`]. Every member evaluates that entry at its
-//! position in the log, regardless of what the leader knew when it proposed the entry. A write that
-//! was acknowledged between the comparison and the entry is therefore taken into account.
+//! The loser of a conflict appends [`Payload::Sealed`] or [`Payload::RetainingSeal`]. Every member
+//! evaluates that entry at its position in the log, regardless of what the leader knew when it
+//! proposed the entry. A write that was acknowledged between the comparison and the entry is
+//! therefore taken into account.
 
 use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::WallTime;
 
-use crate::config::{Config, Storage};
+use crate::config::Config;
 use crate::entries::{
-    Ancestor, ConflictDecision, Entry, GenerationPhase, Genesis, LastWrite, Payload, Seal, Summary,
-    Winner,
+    Ancestor, ConflictDecision, Entry, GenerationPhase, Genesis, LastWrite, LoserPolicy, Payload,
+    Seal, Summary, Winner,
 };
 use crate::ids::{Generation, Position, SharedNames};
 
@@ -24,9 +25,8 @@ pub(crate) struct ConflictState {
     /// Set while the members switch to another generation.
     #[serde(with = "crate::stored")]
     seal: Option<Seal>,
-    /// Set while the generation has durable writes that the winner of a conflict lacks. It stays
-    /// set while the generation is sealed, so that the generation does not reopen if the switch
-    /// fails.
+    /// Set while the generation retains writes that the winner of a conflict lacks. It stays set
+    /// while the generation is sealed, so that the generation does not reopen if the switch fails.
     #[serde(with = "crate::stored")]
     winner: Option<Winner>,
     epoch: u32,
@@ -90,7 +90,7 @@ impl ConflictState {
         self.seal.as_ref()
     }
 
-    /// Returns the winner of the conflict that keeps this durable generation closed.
+    /// Returns the winner of the conflict that keeps this generation closed.
     pub(crate) const fn winner(&self) -> Option<Winner> {
         self.winner
     }
@@ -116,7 +116,7 @@ impl ConflictState {
     ///
     /// The new generation is not sealed, because a recovery shows that the members could not switch
     /// to the winner. An unresolved conflict is carried over, because only `resolve` may choose
-    /// between two sets of durable writes.
+    /// between two sets of writes.
     pub(crate) fn recovered(&self, config: &Config, ancestor: Ancestor, by_operator: bool) -> Self {
         let own = LastWrite {
             generation: ancestor.generation,
@@ -128,7 +128,7 @@ impl ConflictState {
             .or(self.inherited);
         let mut state = Self {
             seal: None,
-            // Safety: a durable loser stays sealed, or it would accept writes that are discarded.
+            // Safety: a loser stays sealed, or it would accept writes that are discarded.
             winner: self
                 .winner
                 .filter(|_| !mutant!(config, ConflictEndsWithRecovery)),
@@ -181,10 +181,26 @@ impl ConflictState {
         }
     }
 
-    /// Returns whether a [`Payload::Sealed`] for `target` would have an effect now.
-    pub(crate) fn yields_to(&self, config: &Config, ours: Generation, target: &Summary) -> bool {
+    /// Returns the policy under which a [`Payload::Sealed`] is applied now.
+    pub(crate) fn policy(&self, config: &Config) -> LoserPolicy {
+        // Safety: a later leader may have other settings, but must not discard retained writes.
+        if self.winner.is_some() && !mutant!(config, ConflictEndsWithLeader) {
+            LoserPolicy::Retain
+        } else {
+            LoserPolicy::of_storage(config)
+        }
+    }
+
+    /// Returns whether a seal for `target` would have an effect now.
+    pub(crate) fn yields_to(
+        &self,
+        config: &Config,
+        ours: Generation,
+        target: &Summary,
+        policy: LoserPolicy,
+    ) -> bool {
         self.seal.is_none()
-            && match self.summary(ours).decision(target, config) {
+            && match self.summary(ours).decision(target, policy, config) {
                 ConflictDecision::Stay => false,
                 ConflictDecision::Switch => true,
                 // Record a winner with a higher epoch, because the epoch that `resolve` assigns
@@ -204,25 +220,30 @@ impl ConflictState {
         entry: &Entry,
     ) {
         match &entry.payload {
-            Payload::Sealed { target } => {
+            Payload::Sealed { target } | Payload::RetainingSeal { target } => {
+                // Safety: the members can have different settings, so the entry selects the policy.
+                let policy = match entry.payload {
+                    Payload::RetainingSeal { .. } => LoserPolicy::Retain,
+                    _ => self.policy(config),
+                };
                 // Safety: compare the generations again. Otherwise, a write that was acknowledged
                 // after the leader's comparison could be discarded, or two generations could yield
                 // to each other.
                 let is_unchecked = self.is_open() && mutant!(config, SealNotRevalidated);
-                if self.yields_to(config, ours, target) || is_unchecked {
+                if self.yields_to(config, ours, target, policy) || is_unchecked {
                     let seal = Seal {
                         summary: self.summary(ours),
                         commands,
                         into: target.generation,
                         at: entry.position(),
                     };
-                    self.yield_to(config, seal, target);
+                    self.yield_to(config, seal, target, policy);
                 }
             }
             Payload::Reopened { seal } if self.seal.is_some_and(|it| it.at == *seal) => {
                 self.seal = None;
-                // Safety: a durable loser stays sealed. It would otherwise acknowledge writes that
-                // are discarded when the winner returns.
+                // Safety: a loser that retains its writes stays sealed. It would otherwise
+                // acknowledge writes that are discarded when the winner returns.
                 if mutant!(config, ConflictEndsWithReopening) {
                     self.winner = None;
                 }
@@ -240,15 +261,15 @@ impl ConflictState {
         }
     }
 
-    fn yield_to(&mut self, config: &Config, seal: Seal, target: &Summary) {
-        if config.storage == Storage::Durable && !target.includes(&seal.summary, config) {
+    fn yield_to(&mut self, config: &Config, seal: Seal, target: &Summary, policy: LoserPolicy) {
+        if policy == LoserPolicy::Retain && !target.includes(&seal.summary, config) {
             let epoch = self.winner.map_or(0, |it| it.epoch).max(target.epoch);
             self.winner = Some(Winner {
                 generation: target.generation,
                 epoch,
             });
         }
-        if seal.summary.decision(target, config) != ConflictDecision::AwaitOperator {
+        if seal.summary.decision(target, policy, config) != ConflictDecision::AwaitOperator {
             self.seal = Some(seal);
         }
     }
@@ -259,6 +280,7 @@ mod tests {
     use smalti_base::id::Digest;
 
     use super::*;
+    use crate::config::Storage;
     use crate::ids::{Index, Term};
 
     const OURS: Generation = generation(5);

@@ -15,7 +15,7 @@ use crate::application::{ChunkStream, ReplicatedState};
 use crate::config::Config;
 use crate::context::Context;
 use crate::driver::{ComputeWork, WriteId};
-use crate::entries::{ConflictDecision, Summary};
+use crate::entries::Summary;
 use crate::events::SyncPoint;
 use crate::ids::{Index, Position};
 use crate::replica::Frozen;
@@ -263,7 +263,7 @@ impl SnapshotEncoder {
         let point = self.encoding.as_ref().map(|encoding| &encoding.point);
         let point = point.map(|point| (point.position, point.summary()));
         let mut known = self.encoded.into_iter().chain(point);
-        let wins = |ours: &Summary| loser.decision(ours, config) == ConflictDecision::Switch;
+        let wins = |ours: &Summary| loser.may_switch_to(ours, config);
         Some(known.find(|(_, ours)| wins(ours))?.0)
     }
 

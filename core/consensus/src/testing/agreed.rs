@@ -245,7 +245,10 @@ impl GenerationHistory {
                     *first = entry.index.min(*first);
                 }
             }
-            Payload::Sealed { .. } | Payload::Reopened { .. } | Payload::Resolved { .. } => {
+            Payload::Sealed { .. }
+            | Payload::RetainingSeal { .. }
+            | Payload::Reopened { .. }
+            | Payload::Resolved { .. } => {
                 self.merging.commit(entry);
             }
             Payload::Established | Payload::SharedName(_) => {}

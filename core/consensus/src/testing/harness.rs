@@ -13,6 +13,7 @@ use crate::config::Storage;
 use crate::driver::{
     CallId, Event, Input, Job, Outcome, Output, ReadError, ReadId, Rejection, StopReason,
 };
+use crate::entries::RETAINING_SEAL_RELEASE;
 use crate::group::GroupMachine;
 use crate::ids::{Member, Version};
 use crate::storage::RestoreError;
@@ -106,6 +107,9 @@ impl Harness {
         now: Instant,
         boot: Boot<S>,
     ) -> Result<GroupMachine, RestoreError> {
+        self.ledger.may_discard_writes |= boot.config.recover_after.is_some()
+            || boot.options.discards_on_conflict
+            || boot.options.supported_release < RETAINING_SEAL_RELEASE;
         let node = self.add(boot.identity.peer);
         node.starts += 1;
         node.is_durable = boot.config.storage == Storage::Durable;
@@ -198,12 +202,12 @@ impl Harness {
             }
             Output::Event(Event::Discarded(discarded)) if is_honest => {
                 ledger.discarded(discarded);
-                if node.is_durable {
-                    let generation = Some(discarded.version.generation);
-                    assert!(
-                        discarded.commands == 0 || node.backed_up == generation,
-                        "{peer} discards durable writes without a backup"
-                    );
+                let generation = Some(discarded.version.generation);
+                assert!(
+                    !node.is_durable || discarded.commands == 0 || node.backed_up == generation,
+                    "{peer} discards durable writes without a backup"
+                );
+                if node.is_durable || !ledger.may_discard_writes {
                     node.seen.discarded = generation;
                 }
             }

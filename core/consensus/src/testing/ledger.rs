@@ -36,6 +36,8 @@ pub struct Ledger {
     pub(super) never_applied: BTreeSet<Bytes>,
     /// Whether an operator has requested a recovery.
     pub(super) is_recovery_requested: bool,
+    /// Whether a member has started whose settings or version let an in-memory loser discard writes.
+    pub(super) may_discard_writes: bool,
     departures: Departures,
     /// Members that have left.
     left: BTreeSet<Member>,
@@ -207,7 +209,7 @@ impl Ledger {
             seen.check_monotonic(&status);
             check_leader_rules(machine, seen, self.find(&generation));
             if let Some(state) = state {
-                self.check_durable_writes(machine, state, seen);
+                self.check_retained_writes(machine, state, seen);
             }
             let agreed = self.generations.entry(generation);
             let agreed = agreed.or_insert_with(|| GenerationHistory::new(generation));

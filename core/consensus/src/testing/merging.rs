@@ -8,14 +8,14 @@ use super::record::Recorded;
 use super::seen::LastStatus;
 use crate::config::Config;
 use crate::driver::{Discarded, Recovery};
-use crate::entries::{ConflictDecision, Entry, GenerationPhase, Payload, Seal, Summary};
+use crate::entries::{Entry, GenerationPhase, Payload, Seal, Summary};
 use crate::group::GroupMachine;
 use crate::ids::{Generation, Index, Position};
 
 /// The observed seals and reopenings of one generation.
 #[derive(Debug, Default)]
 pub struct SealHistory {
-    /// The committed `Sealed` entries, each with its target.
+    /// The committed seal entries, each with its target.
     targets: BTreeMap<Index, Summary>,
     /// The committed `Reopened` entries, each with the position of the seal that it lifts.
     reopened: BTreeMap<Index, Position>,
@@ -32,7 +32,7 @@ pub struct SealHistory {
 impl SealHistory {
     pub(super) fn commit(&mut self, entry: &Entry) {
         match &entry.payload {
-            Payload::Sealed { target } => {
+            Payload::Sealed { target } | Payload::RetainingSeal { target } => {
                 self.targets.insert(entry.index, **target);
             }
             Payload::Reopened { seal } => {
@@ -71,7 +71,7 @@ impl SealHistory {
         !self.seals.is_empty()
     }
 
-    /// Returns the number of committed `Sealed` entries that had no effect.
+    /// Returns the number of committed seal entries that had no effect.
     #[must_use]
     pub fn ineffective_seals(&self) -> u64 {
         let has_no_effect = |index: &&Index| !self.seals.contains_key(index);
@@ -102,9 +102,9 @@ impl SealHistory {
     /// Checks and records a seal that a member has applied.
     pub(super) fn seal(&mut self, seal: Seal) {
         if let Some(target) = self.targets.get(&seal.at.index) {
-            let decision = seal.summary.decision(target, &Config::default());
+            let may_switch = seal.summary.may_switch_to(target, &Config::default());
             assert!(
-                decision == ConflictDecision::Switch && seal.into == target.generation,
+                may_switch && seal.into == target.generation,
                 "{seal:?} is not justified by its target {target:?}"
             );
         }
@@ -188,9 +188,9 @@ impl Ledger {
             .any(|it| it.merging.overruled.contains(generation))
     }
 
-    /// Checks that a generation in conflict applies nothing, and that a durable member discards
-    /// acknowledged writes only on behalf of an operator.
-    pub(super) fn check_durable_writes(
+    /// Checks that a generation in conflict applies nothing, and that a member discards
+    /// acknowledged writes only on behalf of an operator, unless the settings permit it.
+    pub(super) fn check_retained_writes(
         &self,
         machine: &GroupMachine,
         state: &dyn Recorded,
@@ -211,7 +211,7 @@ impl Ledger {
         for (index, command) in &agreed.acknowledged {
             assert!(
                 Some(index) > first_seal || state.has(command),
-                "{} discards the durable write {command:?} without an operator",
+                "{} discards the acknowledged write {command:?} without an operator",
                 status.me
             );
         }

@@ -40,7 +40,7 @@ pub struct LastStatus {
     pub(super) is_new: bool,
     /// The seal that was in effect both before and after the last step.
     pub(super) stays_sealed: Option<Seal>,
-    /// The durable generation that the member discarded in this step.
+    /// The generation that the member discarded in this step, if it had to retain its writes.
     pub(super) discarded: Option<Generation>,
     /// How many of the generation's acknowledged commands have been checked against this member.
     pub(super) acks: usize,

@@ -380,6 +380,9 @@ impl Names {
             Payload::SnapshotPoint => "snapshot point".to_owned(),
             Payload::Rules(rules) => format!("rules of release {}", rules.release),
             Payload::Sealed { target } => format!("sealed for {}", self.summary(target)),
+            Payload::RetainingSeal { target } => {
+                format!("retaining seal for {}", self.summary(target))
+            }
             Payload::Resolved { discard, .. } => {
                 format!("discard {}", self.generation(Some(discard)))
             }

@@ -254,8 +254,9 @@ impl GroupAdmin {
     ///
     /// The kept generation accepts commands, even if it was sealed. The members of the discarded
     /// generation switch to the kept one as soon as they can reach it. **Their writes are removed
-    /// from the group.** Before a member switches, it writes its state to a `.backup` file in its
-    /// data directory. [`Admin::restore`](crate::admin::Admin::restore) can restore that backup.
+    /// from the group.** Before a durable member switches, it writes its state to a `.backup` file
+    /// in its data directory. [`Admin::restore`](crate::admin::Admin::restore) can restore that
+    /// backup. An in-memory member writes no backup.
     ///
     /// Any writer of either generation can call this method. It returns immediately, and has no
     /// effect if the kept generation has no reachable leader. Call it again if

@@ -84,6 +84,7 @@ impl Groups {
                 requested_storage: None,
                 retention: Retention::default(),
                 counts_downtime: false,
+                discards_on_conflict: false,
                 join_only: false,
                 command_timeout: COMMAND_TIMEOUT,
                 validators: Validators::default(),
@@ -422,6 +423,12 @@ impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
     pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, Error> {
         self.options.join(replica).await.map(Group::new)
+    }
+
+    /// Makes an in-memory loser of a conflict switch to the winner, even if it has other writes.
+    pub(crate) const fn discarding_on_conflict(mut self, discards_on_conflict: bool) -> Self {
+        self.options.discards_on_conflict = discards_on_conflict;
+        self
     }
 
     /// Makes the group's clock count the time in which all members are down.

@@ -62,6 +62,7 @@ pub(in crate::groups) struct JoinOptions {
     pub(super) requested_storage: Option<Storage>,
     pub(in crate::groups) retention: Retention,
     pub(super) counts_downtime: bool,
+    pub(super) discards_on_conflict: bool,
     pub(super) join_only: bool,
     pub(in crate::groups) command_timeout: Duration,
     /// The tickets that members must have.
@@ -425,6 +426,7 @@ impl JoinOptions {
             holds_events: true,
             retention: self.retention,
             counts_downtime: self.counts_downtime,
+            discards_on_conflict: self.discards_on_conflict,
             is_passive: self.joiner == Joiner::Store,
             zone: node.zone,
             ..MemberOptions::default()

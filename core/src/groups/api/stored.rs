@@ -114,6 +114,7 @@ impl GroupDescriptor {
             requested_storage: Some(Storage::Durable),
             retention: Retention::default(),
             counts_downtime: false,
+            discards_on_conflict: false,
             join_only: true,
             command_timeout: COMMAND_TIMEOUT,
             validators: Validators::default(),

@@ -93,7 +93,7 @@ pub struct GroupStatus {
     /// quorum](crate::groups::GroupEvent::QuorumLost). The list is empty if the missing voters have
     /// left or lost their data.
     pub quorum_lost: Option<Arc<[PeerId]>>,
-    /// The conflict between two generations of a durable group, until an operator calls
+    /// The conflict between two generations of the group, until an operator calls
     /// [`resolve`](crate::groups::GroupAdmin::resolve). One generation stays active, and the other
     /// is sealed. Members of the active generation report the conflict only while they are
     /// connected to a member of the sealed generation.

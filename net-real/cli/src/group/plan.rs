@@ -157,7 +157,7 @@ impl Plan {
                 let effect = format!(
                     "{} cannot elect a leader in an earlier generation of group {name}.\n\
                      If the current generation was recovered from theirs, they write a backup file and join it. Writes that only they have remain only in that file.\n\
-                     Otherwise they recover their own generation, which then conflicts with the current one. An in-memory group can then lose its current writes.",
+                     Otherwise they recover their own generation, which then conflicts with the current one. Leases and groups with recover_after can then lose their current writes.",
                     list(&peers)
                 );
                 (peers, Operation::Recover, effect)
@@ -312,7 +312,7 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
             let effect = format!(
                 "group {name} keeps generation {keep}.\n\
                  The writes that only generation {discard} has are REMOVED from the group.\n\
-                 Each of its members first writes a backup file to its data directory."
+                 Each of its durable members first writes a backup file to its data directory. In-memory members write none."
             );
             Some((vec![*peer], Operation::Resolve(keep), effect))
         })

@@ -445,6 +445,7 @@ impl CatchUp {
                 | Payload::Tick(..)
                 | Payload::Rules(_)
                 | Payload::Sealed { .. }
+                | Payload::RetainingSeal { .. }
                 | Payload::Resolved { .. }
                 | Payload::Established
                 | Payload::SharedName(_)
