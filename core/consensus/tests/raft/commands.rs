@@ -36,6 +36,8 @@ pub(crate) struct Interpreter {
     config: Config,
     /// The latest release of the rules that newly started members support.
     supported_release: u16,
+    /// Whether newly started members discard the writes of an in-memory loser, as leases do.
+    discards_on_conflict: bool,
     /// The signature of the application state machine of newly started members.
     machine: u8,
     /// The number of events that newly started members emit for one command.
@@ -58,6 +60,7 @@ impl Interpreter {
             cluster: Cluster::new(harness, Trace::default()),
             config,
             supported_release: RULES_RELEASE,
+            discards_on_conflict: false,
             machine: 0,
             events_per_command: 1,
             max_events: None,
@@ -246,6 +249,8 @@ impl Interpreter {
                     self.cluster.harness.expect(MemberBehavior::Byzantine);
                 }
                 "knows" => self.supported_release = count()? as u16,
+                "loser" if value == "discards" => self.discards_on_conflict = true,
+                "loser" if value == "retains" => self.discards_on_conflict = false,
                 "emits" => self.events_per_command = count()? as i8,
                 "max_events" => self.max_events = Some(count()?),
                 "inline_bytes_max" => config.inline_bytes_max = count()?,
@@ -286,6 +291,7 @@ impl Interpreter {
             let state = state.with_events_per_command(self.events_per_command);
             let mut boot = Boot::new(group, peer(node), self.config.clone(), state, rng);
             boot.options.supported_release = self.supported_release;
+            boot.options.discards_on_conflict = self.discards_on_conflict;
             boot.options.retention.messages = self.max_events;
             boot.options.checks_readiness = is_probed;
             boot.options.is_passive = is_passive;

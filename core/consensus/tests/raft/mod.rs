@@ -227,6 +227,19 @@ scripts! {
         the_second_of_two_voters_is_notified_of_the_seal
         three_generations_become_one
         two_generations_become_one
+        an_in_memory_loser_waits_for_an_operator
+        a_rolling_restart_ends_an_in_memory_conflict
+        a_waiting_node_joins_a_loser_that_is_kept
+        the_last_member_of_a_loser_leaves_without_a_successor
+        the_leader_of_a_loser_decides_whether_it_discards
+        followers_switch_with_a_leader_that_discards
+        a_loser_with_an_old_member_switches
+        a_loser_switches_to_an_old_winner
+        a_loser_with_a_crashed_voter_is_sealed
+        an_empty_loser_switches_without_a_new_release
+        a_write_in_flight_is_retained
+        a_loser_retains_its_writes_from_a_third_generation
+        a_snapshot_of_an_in_memory_loser_includes_the_conflict
     }
     passive {
         a_recovery_waits_for_an_active_member

@@ -305,7 +305,32 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::DurableLoserDiscarded,
         "merging/a_durable_loser_waits_for_an_operator",
-        "discards the durable write",
+        "discards the acknowledged write",
+    ),
+    (
+        Mutant::InMemoryLoserDiscarded,
+        "merging/an_in_memory_loser_waits_for_an_operator",
+        "discards the acknowledged write",
+    ),
+    (
+        Mutant::WritesInFlightDiscarded,
+        "merging/a_write_in_flight_is_retained",
+        "discards the acknowledged write",
+    ),
+    (
+        Mutant::LeavesForThirdGeneration,
+        "merging/a_loser_retains_its_writes_from_a_third_generation",
+        "discards Z",
+    ),
+    (
+        Mutant::SealedLoserJoined,
+        "merging/a_rolling_restart_ends_an_in_memory_conflict",
+        "joins Y",
+    ),
+    (
+        Mutant::ConflictEndsWithLeader,
+        "merging/the_leader_of_a_loser_decides_whether_it_discards",
+        "+ n5 a",
     ),
     (
         Mutant::ReplacedWithoutBackup,
@@ -325,7 +350,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::LateWritesIgnored,
         "recovery/old_disks_with_late_writes_are_sealed",
-        "discards the durable write",
+        "discards the acknowledged write",
     ),
     (
         Mutant::BackupLacksUnappliedEntries,
