@@ -57,7 +57,7 @@ struct Options {
     #[arg(long, short, env = "SMALTI_BOOTSTRAP_SECRET", hide_env_values = true)]
     #[arg(value_name = "KEY", conflicts_with = "node_key")]
     secret: Option<String>,
-    /// The node's name in logs and tools [default: HOSTNAME:PORT if --listen sets a port].
+    /// The node's name in logs and tools [default: from the host name and the port].
     #[arg(long, env = "SMALTI_BOOTSTRAP_NAME", value_name = "NAME")]
     name: Option<String>,
     /// Other bootstrap nodes, separated by spaces.

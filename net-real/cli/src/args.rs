@@ -614,7 +614,7 @@ pub(crate) struct NodeArguments {
     #[command(flatten)]
     pub(crate) common: CommonArguments,
 
-    /// Set the node's name [default: HOSTNAME:PORT if --listen sets a port]
+    /// Set the node's name [default: from the host name and the port]
     ///
     /// Logs and tools show this name. Use a name that is unique and stays the same across
     /// restarts. It consists of up to 128 ASCII letters, digits and the characters -_.:/
