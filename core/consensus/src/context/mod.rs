@@ -207,9 +207,7 @@ impl Context {
     /// Returns the latest release of the rules that this node and all connected members support.
     ///
     /// Learners count, because they would stop at an unsupported release. So do the members of
-    /// other generations, which would ignore this one and never merge with it. A disconnected voter
-    /// does not count, because a single crash would then make a loser discard its writes. If that
-    /// voter returns with an earlier version, it reports that it needs an upgrade.
+    /// other generations, which would ignore this one and never merge with it.
     pub(crate) fn common_release(&self) -> u16 {
         let known = self.peers.values().filter(|it| it.incarnation.is_some());
         let releases = known.map(|peer| peer.supported_release);

@@ -118,8 +118,8 @@ pub enum Payload {
     EventsLost(std::ops::Range<u64>),
     /// Deletes the group. No member applies this entry or a later one, so no snapshot covers it.
     Deleted,
-    /// Like [`Sealed`](Self::Sealed), but an in-memory generation with writes that `target` lacks
-    /// retains them until an operator decides, as a durable one always does. Needs release 4.
+    /// Seals this generation like [`Sealed`](Self::Sealed), but retains the writes that `target`
+    /// lacks until an operator decides, even in memory. The entry needs release 4.
     RetainingSeal {
         /// The latest known summary of the other generation.
         target: Box<Summary>,

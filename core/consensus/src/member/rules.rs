@@ -5,9 +5,10 @@
 
 use smalti_base::mutant;
 
+use crate::config::Storage;
 use crate::context::Context;
 use crate::entries::{INITIAL_RELEASE, Payload, Rules};
-use crate::ids::Index;
+use crate::ids::{Index, Member};
 use crate::raft::Raft;
 use crate::replica::AppliedLog;
 
@@ -28,7 +29,7 @@ pub(crate) fn first_rules(ctx: &Context) -> Rules {
 }
 
 /// Returns the release of a group that uses `active`, and whose next entry needs `needed`. All
-/// connected members support the releases up to `common`.
+/// members support the releases up to `common`.
 fn next_release(active: u16, needed: u16, common: u16) -> u16 {
     // Safety: a release that no entry needs would prevent a rollback without any gain. The release
     // never decreases, because the log may already contain entries that an earlier one lacks.
@@ -73,7 +74,15 @@ impl RulesProposal {
         if !raft.has_committed_in_term() || !is_applied {
             return;
         }
-        let common = ctx.common_release();
+        // A disconnected durable voter must be able to return, even with an earlier version. An
+        // in-memory voter does not count, because one crash would make a loser discard its writes.
+        let is_known = |voter: &Member| *voter == ctx.me() || ctx.peer(voter).is_some();
+        let knows_voters = raft.configuration().voters.iter().all(is_known);
+        let common = if knows_voters || ctx.config.storage == Storage::InMemory {
+            ctx.common_release()
+        } else {
+            active.release
+        };
         let needed = if mutant!(ctx.config, ReleaseRaisedEarly) {
             common
         } else {

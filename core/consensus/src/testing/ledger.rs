@@ -36,7 +36,7 @@ pub struct Ledger {
     pub(super) never_applied: BTreeSet<Bytes>,
     /// Whether an operator has requested a recovery.
     pub(super) is_recovery_requested: bool,
-    /// Whether a member has started whose settings or version let an in-memory loser discard writes.
+    /// Whether the settings or the version of any member let an in-memory loser discard writes.
     pub(super) may_discard_writes: bool,
     departures: Departures,
     /// Members that have left.
