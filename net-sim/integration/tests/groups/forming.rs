@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use smalti_core::collections::Map;
 use smalti_core::groups::{ConsensusConfig, Group, GroupEvent, NoOp, QueryError, Storage, Waiting};
-use smalti_core::{Consistency::Strong, Consistency::Weak, Network, NetworkBuilder};
-use smalti_sim::{AppResult, Simulation, sleep, timeout};
+use smalti_core::{Consistency::Strong, Consistency::Weak, NetworkBuilder};
+use smalti_sim::{AppResult, Simulation};
 
 use crate::groups::journal::{Journal, Line, Observations, join, join_with, key, write};
 
@@ -198,43 +197,4 @@ fn storage_mismatch_is_reported_on_both_sides_and_creates_no_group() {
         Ok(())
     });
     simulation.run().unwrap();
-}
-
-/// Opens a second map after the bootstrap peer has left, and writes `key`.
-async fn write_after_bootstrap_peer_has_left(network: Network, key: u64) -> AppResult {
-    // An open group keeps the link to the bootstrap peer active, so all nodes fall back together.
-    let _settings = Map::<u64, u64>::writer(&network, "settings").await?;
-    sleep(Duration::from_secs(40 + 10 * key)).await;
-    let open = Map::<u64, u64>::builder(&network, "orders").online_writer();
-    let orders = timeout(Duration::from_secs(60), open).await;
-    let orders = orders.ok_or("the fallback has not created the map")??;
-    orders.insert(key, key).await?;
-    sleep(Duration::from_secs(10)).await;
-    let written = orders.strong().await?.len();
-    assert_eq!(written, HOSTS.len(), "an acknowledged write is lost");
-    sleep(Duration::from_secs(5)).await;
-    Ok(())
-}
-
-#[cfg(feature = "long")]
-#[test]
-fn a_group_is_created_once_after_the_only_bootstrap_peer_has_left() {
-    for seed in 0..3 {
-        // The first host is the bootstrap peer of the others.
-        let mut simulation = Simulation::new(seed)
-            .with_production_settings()
-            .without_tokio_timers()
-            .duration(Duration::from_secs(300))
-            .host("bootstrap", |network| async move {
-                sleep(Duration::from_secs(30)).await;
-                network.shutdown().await;
-                Ok(())
-            });
-        for (key, name) in (0..).zip(HOSTS) {
-            simulation = simulation.host(name, move |network| {
-                write_after_bootstrap_peer_has_left(network, key)
-            });
-        }
-        simulation.run().unwrap();
-    }
 }

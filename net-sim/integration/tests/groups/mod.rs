@@ -7,6 +7,7 @@
 
 mod backups;
 mod client_processes;
+mod creation;
 mod default_storage;
 mod forming;
 mod journal;

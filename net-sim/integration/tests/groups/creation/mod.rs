@@ -1,0 +1,6 @@
+//! Tests the creation of groups while nodes are unreachable, with the default settings.
+
+mod cluster;
+mod ended_nodes;
+mod partitions;
+mod waits;
