@@ -21,7 +21,7 @@ use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::NAME_LEN_MAX;
 use crate::groups::metrics::{DiskMetrics, GroupMetrics};
-use crate::groups::{Conflict, Groups, Unavailable};
+use crate::groups::{Conflict, Groups, Unavailable, Waiting};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::{Streams, SubscriptionRefusal};
 
@@ -101,8 +101,8 @@ pub struct Inspection {
     pub functions: Vec<FunctionReport>,
     /// The retained histories of the streams that the node produces.
     pub histories: Vec<HistoryReport>,
-    /// The names of voters that have left the catalog, as [`PeerId::short`] returns them on the
-    /// inspected node.
+    /// The names of voters and registered members that have left the catalog, as [`PeerId::short`]
+    /// returns them on the inspected node. Nodes whose names it does not know are omitted.
     pub departed_voters: BTreeMap<PeerId, Name>,
 }
 
@@ -275,6 +275,22 @@ impl GroupReport {
             requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),
         }
     }
+
+    /// Replaces the reasons that a peer of wire version `version` cannot decode.
+    pub(super) fn restrict_to(&mut self, version: WireVersion) {
+        if version >= WireVersion::V18 {
+            return;
+        }
+        if let Some(Unavailable::Forming(Some(waiting @ Waiting::MissingVoters(_)))) =
+            &mut self.unavailable
+        {
+            // This reason names only members that prevent `smalti group create`.
+            *waiting = Waiting::Members {
+                is_durable: false,
+                members: Arc::default(),
+            };
+        }
+    }
 }
 
 impl StreamReport {
@@ -371,6 +387,11 @@ impl InspectionSources {
         for group in self.groups.metrics() {
             let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
             voters.extend(group.status.voters.iter().chain(unreachable).copied());
+            if let Some(Waiting::MissingVoters(members) | Waiting::Members { members, .. }) =
+                &group.status.waiting
+            {
+                voters.extend(members.iter().copied());
+            }
             let report = Box::new(GroupReport::new(group, &self.groups));
             let diverged = report
                 .diverged_at
@@ -395,7 +416,9 @@ impl InspectionSources {
         let departed = voters
             .into_iter()
             .filter(|voter| catalog.get(voter).is_none());
-        reports.extend(departed.map(|voter| Report::Voter(voter, voter.short().into())));
+        // An abbreviated id must not replace the name that another node reports.
+        let named = departed.filter(|voter| !voter.to_string().starts_with(&voter.short()));
+        reports.extend(named.map(|voter| Report::Voter(voter, voter.short().into())));
         reports.truncate(REPORTS_MAX);
         reports
     }

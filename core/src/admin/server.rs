@@ -93,8 +93,11 @@ impl AdminResponder {
             permit.charge(reports.len() * REPORT_BYTES);
         }
         for mut report in reports {
-            if let Report::Stream(stream) = &mut report {
-                stream.restrict_to(self.link.guard().wire_version());
+            let version = self.link.guard().wire_version();
+            match &mut report {
+                Report::Group(group) => group.restrict_to(version),
+                Report::Stream(stream) => stream.restrict_to(version),
+                _ => {}
             }
             let message = AdminMessage::Report(report);
             let (sender, _) = self.link.halves();
