@@ -10,6 +10,7 @@ mod local_delivery;
 mod local_discovery;
 mod locks;
 mod made_up_peers;
+mod mixed_versions;
 mod overloaded_calls;
 mod scripted_peer;
 mod slow_peers;
