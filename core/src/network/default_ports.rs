@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn the_ports_depend_on_the_network_and_the_executable() {
         let ports = DefaultPorts::derive("shop".into(), "server");
-        assert_eq!(ports, DefaultPorts(0..=0));
+        assert_eq!(ports, DefaultPorts(50_950..=51_013));
         assert_ne!(ports, DefaultPorts::derive("shop".into(), "client"));
         assert_ne!(ports, DefaultPorts::derive("chat".into(), "server"));
     }
