@@ -235,6 +235,16 @@ impl MergeState {
         self.attempt_at = now + config.heartbeat_interval;
     }
 
+    /// Records that the source keeps offering a snapshot for which this member must not discard its
+    /// writes.
+    ///
+    /// Liveness: each download counts as progress, so the next one waits until the leader has lifted
+    /// the seal. An operator could otherwise never keep this generation.
+    pub(super) fn record_refusal(&mut self, now: Instant, config: &Config) {
+        self.record_failure(now, config);
+        self.attempt_at = now + 2 * REOPEN_TIMEOUTS * config.election_timeout;
+    }
+
     /// Returns when this member next requests another generation's snapshot, if its own generation
     /// is sealed.
     pub(crate) fn poll_timeout(&self, node: &LocalNode, raft: &Raft) -> Option<Instant> {

@@ -226,10 +226,14 @@ impl GenerationSwitch {
             // generation won. Switching to that snapshot could discard the last copy of this
             // member's state.
             SwitchReason::Sealed(seal)
-                if !justifies_switch(node, &seal, &summary)
+                if !seal.summary.may_switch_to(&summary, &ctx.config)
                     && !mutant!(ctx.config, LeavesWithLosingState) =>
             {
                 merging.record_failure(now, &ctx.config);
+                return Ok(None);
+            }
+            SwitchReason::Sealed(seal) if loses_retained_writes(node, &seal, &summary) => {
+                merging.record_refusal(now, &ctx.config);
                 return Ok(None);
             }
             SwitchReason::Sealed(_) => None,
@@ -243,13 +247,14 @@ impl GenerationSwitch {
     }
 }
 
-/// Returns whether a member that leaves under `seal` may replace its state with that of `theirs`.
-fn justifies_switch(node: &LocalNode, seal: &Seal, theirs: &Summary) -> bool {
+/// Returns whether a switch to `theirs` would discard writes without the consent of the log, of an
+/// operator or of this node's settings.
+fn loses_retained_writes(node: &LocalNode, seal: &Seal, theirs: &Summary) -> bool {
     let config = &node.ctx.config;
+    let decision = seal.summary.decision(theirs, chosen_policy(node), config);
     // Safety: the log has decided only about the generation that the seal names. Any other one may
     // lack writes which that generation has.
-    if theirs.generation == seal.into || mutant!(config, LeavesForThirdGeneration) {
-        return seal.summary.may_switch_to(theirs, config);
-    }
-    seal.summary.decision(theirs, chosen_policy(node), config) == ConflictDecision::Switch
+    theirs.generation != seal.into
+        && decision == ConflictDecision::AwaitOperator
+        && !mutant!(config, LeavesForThirdGeneration)
 }
