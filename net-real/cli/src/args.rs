@@ -361,8 +361,8 @@ pub(crate) enum GroupCommand {
     ///
     /// The writes of the discarded generation are removed from the group. Before that, each
     /// durable member of that generation writes a backup file to its data directory. An in-memory
-    /// member writes none, so save its state first with `smalti group backup`. `smalti inspect`
-    /// shows both generations.
+    /// member writes none. It also leaves a sealed generation if it restarts, and then loses its
+    /// copy. `smalti inspect` shows both generations.
     ///
     /// Example: smalti group resolve log:orders --keep 4be1c07a52
     Resolve {
