@@ -593,6 +593,8 @@ impl Environment<MemberDriver> for RaftCluster {
         }
         let mut boot = Boot::new(GROUP, peers::peer(node), config, registers, rng);
         boot.identity.preference = self.setup.preferences[number];
+        boot.options.discards_on_conflict = self.setup.is_mixed
+            && settings::discards_on_conflict(&mut ctx.streams_of(node).stream("conflicts"));
         self.setup.jobs.apply_to(&mut boot);
         let machine = self.harness.start(now, boot);
         let machine = machine.expect("a node can start from its own disk");

@@ -37,3 +37,9 @@ pub(super) fn generate(common: &Config, rng: &mut ChaCha8Rng) -> Config {
     }
     config
 }
+
+/// Returns whether one start of a member discards the writes of an in-memory loser that it leads.
+/// Such a start is rare, because the run can then no longer check that those writes are retained.
+pub(super) fn discards_on_conflict(rng: &mut ChaCha8Rng) -> bool {
+    chance(rng, 100_000)
+}

@@ -1,4 +1,5 @@
-//! Conflicts between durable generations, and how operators resolve them.
+//! Conflicts between generations that retain their writes, and how operators resolve them. These
+//! are durable generations, and by default in-memory ones.
 //!
 //! This model treats each generation as one replicated state. The `merging` model covers how its
 //! members switch. A leader can act on any summary that another generation has ever reported, so
@@ -92,6 +93,9 @@ enum ConflictRules {
     SwitchesWithoutCheck,
     /// Lifting a seal also ends the conflict.
     ConflictEndsWithReopening,
+    /// An in-memory leader appends the entry that discards writes if it has not applied one that the
+    /// winner lacks, regardless of the commands in flight.
+    WritesInFlightDiscarded,
 }
 
 struct Conflicts {
@@ -158,6 +162,12 @@ impl Conflicts {
             decision = ours.reported.iter().find_map(|it| it.loses_to(target));
         }
         let needs_operator = decision.filter(|_| !ours.is_sealed)?;
+        let was_included = ours.reported.iter().any(|it| target.includes(*it));
+        if self.rules == ConflictRules::WritesInFlightDiscarded && was_included && ours.is_open() {
+            ours.has_switched = true;
+            next.has_lost_writes |= !target.includes(ours.summary) && !ours.is_discarded;
+            return Some(next);
+        }
         if needs_operator && ours.winner.is_some_and(|it| it.1 >= target.epoch) {
             return None;
         }
@@ -300,6 +310,11 @@ fn each_rule_is_needed() {
             &[(1, 0), (2, 0)],
             ConflictRules::ConflictEndsWithReopening,
             LOSER_STAYS_CLOSED,
+        ),
+        (
+            &[(1, 0), (0, 0)],
+            ConflictRules::WritesInFlightDiscarded,
+            NOTHING_IS_LOST,
         ),
     ] {
         let broken = check(start, rules).broken.map(|it| it.rule);

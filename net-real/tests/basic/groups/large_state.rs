@@ -9,7 +9,7 @@ use std::thread::{self, ThreadId};
 
 use bytes::Bytes;
 use smalti::collections::{CollectionConfig, Map};
-use smalti::groups::{ChunkReader, RestoreError, Snapshot};
+use smalti::groups::{ChunkReader, ConsensusConfig, RestoreError, Snapshot};
 
 use super::*;
 
@@ -116,7 +116,9 @@ async fn a_member_discards_a_large_state_without_blocking_the_executor() {
         let winner = padded(&first).join().await.unwrap();
         winner.execute(String::new()).await.unwrap();
         let second = small_node(None).build().await.unwrap();
-        let loser = padded(&second).join().await.unwrap();
+        let discarding = ConsensusConfig::default().with_recover_after(Duration::from_secs(60));
+        let loser = padded(&second).with_consensus_config(discarding);
+        let loser = loser.join().await.unwrap();
         assert!(compact(&loser, &loser).await > 1);
 
         let changed = loser.when().generation_changed();

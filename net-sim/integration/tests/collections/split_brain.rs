@@ -8,7 +8,7 @@ use std::time::Duration;
 use smalti_base::id::StoreId;
 use smalti_base::unique_id;
 use smalti_core::Network;
-use smalti_core::collections::{MapChange, Version};
+use smalti_core::collections::{MapChange, MapWriter, Version};
 use smalti_core::groups::{GenerationChangeCause, GroupEvent};
 use smalti_sim::{AppResult, Control, Simulation};
 use tokio::time::{sleep, timeout};
@@ -29,6 +29,16 @@ async fn split(control: &Control, others: &[&'static str], done: &Cell<u32>) {
     control.wait_until(|| done.get() == 2).await;
 }
 
+/// Waits until the generation of `map` has lost a conflict, and then keeps the other generation.
+async fn discard_once_sealed(map: &MapWriter<u32, u32>) -> AppResult {
+    loop {
+        if let Some(conflict) = map.status().conflict {
+            return Ok(map.resolve(conflict.active)?);
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// Writes `keys` keys with `value`, and then increments `done`.
 async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> AppResult {
     let map = Numbers::builder(&network, ID).online_writer().await?;
@@ -37,6 +47,9 @@ async fn write(network: Network, keys: u32, value: u32, done: Rc<Cell<u32>>) -> 
     }
     done.set(done.get() + 1);
     let mut events = map.events();
+    if keys <= 2 {
+        discard_once_sealed(&map).await?;
+    }
     loop {
         if keys > 2 {
             // Keep writing, so that the change feed has new entries.
@@ -140,6 +153,7 @@ async fn reapply(network: Network, done: Rc<Cell<u32>>) -> AppResult {
     map.extend([(0, 1), (1, 2), (AFTER, 2)]).await?;
     let changed = map.when().generation_changed();
     done.set(done.get() + 1);
+    discard_once_sealed(&map).await?;
     changed.await?;
     let changes = map.take_generation_changes();
     let [change] = &changes[..] else {

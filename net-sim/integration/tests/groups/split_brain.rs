@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use smalti_core::groups::{CommandError, GenerationChangeCause, Serialized};
+use smalti_core::groups::{
+    CommandError, ConsensusConfig, GenerationChangeCause, Serialized, Storage,
+};
 use smalti_core::{Consistency::Weak, Network};
 use smalti_sim::{AppResult, Simulation};
 use tokio::time::sleep;
 
-use crate::groups::journal::{Line, Observations, join};
+use crate::groups::journal::{Line, Observations, join_with};
 
 /// One report for each discarded generation. A report contains the reporting host, the discarded
 /// state and its metadata.
@@ -20,12 +22,13 @@ type DiscardReports = Rc<RefCell<Vec<(&'static str, Vec<Line>, (u64, u64))>>>;
 /// changes. Does not subscribe to events, because generation changes are retained until taken.
 async fn run_member(
     network: Network,
+    config: ConsensusConfig,
     name: &'static str,
     lines: u32,
     notes: Observations,
     reports: DiscardReports,
 ) -> AppResult {
-    let group = join(&network).await?;
+    let group = join_with(&network, Storage::InMemory, config).await?;
     let mut changed = group.when().generation_changed();
     let mut written = 0;
     loop {
@@ -74,6 +77,7 @@ async fn run_member(
 /// acknowledged lines, the final state and the reports of discarded generations.
 fn run_split_brain(
     seed: u64,
+    config: &ConsensusConfig,
     left: &[(&'static str, u32)],
     right: &[(&'static str, u32)],
 ) -> (BTreeSet<Line>, BTreeSet<Line>, DiscardReports) {
@@ -85,8 +89,16 @@ fn run_split_brain(
     for (name, lines) in hosts.iter().copied() {
         let notes = notes.clone();
         let reports = reports.clone();
+        let config = config.clone();
         simulation = simulation.service(name, move |network| {
-            run_member(network, name, lines, notes.clone(), reports.clone())
+            run_member(
+                network,
+                config.clone(),
+                name,
+                lines,
+                notes.clone(),
+                reports.clone(),
+            )
         });
     }
     let names =
@@ -145,8 +157,9 @@ fn of<'a>(lines: &'a BTreeSet<Line>, hosts: &'a [&str]) -> impl Iterator<Item = 
 
 #[test]
 fn the_older_generation_wins_and_the_other_reports_its_state() {
+    let config = ConsensusConfig::default().with_recover_after(Duration::from_secs(60));
     let (acknowledged, surviving, reports) =
-        run_split_brain(31, &[("a", 2), ("b", 2)], &[("c", 5), ("d", 5)]);
+        run_split_brain(31, &config, &[("a", 2), ("b", 2)], &[("c", 5), ("d", 5)]);
     assert_eq!(acknowledged.len(), 14);
     assert!(of(&acknowledged, &["a", "b"]).eq(surviving.iter()));
     let reports = reports.borrow();
@@ -161,8 +174,12 @@ fn the_older_generation_wins_and_the_other_reports_its_state() {
 
 #[test]
 fn an_older_generation_without_writes_yields() {
-    let (acknowledged, surviving, reports) =
-        run_split_brain(32, &[("d", 0)], &[("a", 1), ("b", 0), ("c", 0)]);
+    let (acknowledged, surviving, reports) = run_split_brain(
+        32,
+        &ConsensusConfig::default(),
+        &[("d", 0)],
+        &[("a", 1), ("b", 0), ("c", 0)],
+    );
     assert_eq!(acknowledged, surviving);
     let reports = reports.borrow();
     assert!(

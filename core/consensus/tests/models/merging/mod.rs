@@ -5,7 +5,8 @@
 //! Generation A *loses* to generation B if B has all of A's writes and more. If they have the same
 //! writes, or each has writes that the other lacks, three tie-breakers apply in order: the epoch,
 //! whether a generation is established, and its age. The model uses the generation's number for its
-//! age. All generations are in memory. The `conflicts` model covers durable ones.
+//! age. All generations are in memory, and discard their writes if they lose, as leases do. The
+//! `conflicts` model covers generations that retain their writes.
 //!
 //! 1. A leader that learns of a winning generation appends `Sealed`. The entry has no effect unless
 //!    the leader's generation loses *at that position*.

@@ -3,4 +3,5 @@
 mod cluster;
 mod ended_nodes;
 mod partitions;
+mod sealed_losers;
 mod waits;
