@@ -61,7 +61,6 @@ fn act(cluster: &mut CreationCluster, script: &mut Script<'_>) {
             alter(&mut bytes, script);
             *stored = decode(&bytes).unwrap_or_default();
             cluster.start(&[node]);
-            cluster.queue(node, Input::CatalogSynced);
         }
     }
 }
@@ -82,7 +81,6 @@ fn simulate(input: &[u8]) -> CreationCluster {
     for node in 0..NODES {
         cluster.nodes[node].config.list.clone_from(&peers);
         cluster.start(&[node]);
-        cluster.queue(node, Input::CatalogSynced);
     }
     let mut script = Script::new(input);
     for _ in 0..ACTIONS_MAX {

@@ -324,10 +324,18 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ReplyBeforeSave
         | Mutant::MajorityOfAddresses
         | Mutant::PeerListQuorumSkipped
-        | Mutant::FallbackOmitsEligible
-        | Mutant::FallbackOmitsUnlisted
-        | Mutant::FallbackRightAfterJoin
-        | Mutant::MajorityOfFallback
+        | Mutant::FirstSyncOfMajority
+        | Mutant::VoterRegistrationExpires
+        | Mutant::DeposedLeaderReportsVoters
+        | Mutant::UnconfirmedReportsVoters
+        | Mutant::RecoverAfterIgnoresMembers
+        | Mutant::CandidatesNotAwaited
+        | Mutant::SilentSeatEnds
+        | Mutant::SeatsMoveWithMajority
+        | Mutant::SeatTablesNotRead
+        | Mutant::SharedNameEndsSeat
+        | Mutant::NewNodeSeatsItself
+        | Mutant::StablePeerReplaced
         | Mutant::DurableRegistrationExpires
         | Mutant::SuccessorUptimeNotChecked
         | Mutant::ClaimNotVerified

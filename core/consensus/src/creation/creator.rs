@@ -9,13 +9,12 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
-use super::FAILURE_TIMEOUT;
 use super::io::{Config, GroupInput, GroupOutput, GroupSettings};
-use super::messages::{Attempt, Obstacle, RegistrarStage, Statement, View};
+use super::messages::{Attempt, NAMED_MAX, Obstacle, RegistrarStage, Statement, View, VoterReport};
 use super::peers::Peers;
 use super::proof::{Credential, Tombstones};
 use super::waiting::Waiting;
-use crate::config::Storage;
+use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
 use crate::driver::{Claim, Registration, Unconfirmed};
 use crate::entries::Deletions;
 
@@ -42,11 +41,21 @@ enum CreatorPhase {
     Creating(Instant),
 }
 
-/// An operator's creation, which needs no quorum.
+/// A creation by an operator or by `recover_after`, which needs no quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ForcedCreation {
     Restoring,
     Complete,
+}
+
+/// A wait for unreachable nodes, which `recover_after` ends.
+#[derive(Clone, Copy, Debug)]
+struct Blocked {
+    since: Instant,
+    /// Whether the latest reason has named a member that was recently alive.
+    names_member: bool,
+    /// When the creation is forced, once the wait has lasted long enough.
+    ends_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -71,7 +80,9 @@ pub(super) struct Creator {
     /// Whether the node has left the group, and remains only to publish its tombstone.
     has_left: bool,
     is_advertised: bool,
-    was_registered: bool,
+    /// The voters, while this node leads the group in memory.
+    pub(super) voters: Option<VoterReport>,
+    blocked: Option<Blocked>,
     is_confirmed: bool,
     forced: Option<ForcedCreation>,
     waiting: Option<Waiting>,
@@ -100,7 +111,8 @@ impl Creator {
             unpublished: None,
             has_left: false,
             is_advertised: false,
-            was_registered: false,
+            voters: None,
+            blocked: None,
             is_confirmed: false,
             forced: None,
             waiting: None,
@@ -145,8 +157,8 @@ impl Creator {
                 // running in that case.
                 if is_member(&claim) || is_member(&self.claim) {
                     self.since = now;
+                    self.blocked = None;
                 }
-                self.was_registered |= is_member(&claim);
                 self.forced = self
                     .forced
                     .filter(|_| is_member(&claim) && !is_member(&self.claim));
@@ -154,32 +166,43 @@ impl Creator {
                 self.is_confirmed = false;
                 self.restate(CreatorPhase::Idle(now));
             }
-            GroupInput::Advertised(is_advertised) => {
-                self.is_advertised = is_advertised;
-                self.was_registered |= is_advertised;
-            }
+            GroupInput::Advertised(is_advertised) => self.is_advertised = is_advertised,
+            GroupInput::Voters(voters) => self.voters = voters,
             GroupInput::Admitted => self.settings.needs_ticket = false,
             GroupInput::JoinOnly(join_only) => self.settings.join_only = join_only,
             GroupInput::Storage(storage) => {
                 self.settings.storage = storage;
                 self.restate(CreatorPhase::Idle(now));
             }
-            GroupInput::Force { is_restore } if matches!(self.claim, Claim::Candidate) => {
+            GroupInput::Force { is_restore } => {
                 let known = self.registered_epoch().unwrap_or(0);
                 let epoch = known.saturating_add(1).max(self.deleted.next_epoch());
-                self.forced = Some(if is_restore {
+                let forced = if is_restore {
                     ForcedCreation::Restoring
                 } else {
                     ForcedCreation::Complete
-                });
+                };
+                self.force(now, epoch, forced);
+            }
+            GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
+            GroupInput::Deleted(deletions) => self.publish(now, &deletions),
+            GroupInput::Verified(deletions) => self.accept(now, &deletions),
+        }
+    }
+
+    /// Creates the group without a quorum. If the node has lost its quorum between the creation and
+    /// the confirmation, it confirms its own generation instead.
+    fn force(&mut self, now: Instant, epoch: u32, forced: ForcedCreation) {
+        let is_restore = forced == ForcedCreation::Restoring;
+        match self.claim {
+            Claim::Candidate => {
+                self.forced = Some(forced);
                 self.restate(CreatorPhase::Creating(now + ATTEMPT_TIMEOUT));
                 self.outputs
                     .push_back(GroupOutput::Create { epoch, is_restore });
             }
-            GroupInput::Force { .. } => {}
-            GroupInput::Restored => self.forced = self.forced.map(|_| ForcedCreation::Complete),
-            GroupInput::Deleted(deletions) => self.publish(now, &deletions),
-            GroupInput::Verified(deletions) => self.accept(now, &deletions),
+            Claim::Member(_) if !is_restore => self.forced = self.forced.or(Some(forced)),
+            _ => {}
         }
     }
 
@@ -235,7 +258,6 @@ impl Creator {
             // The next statement reaches the registrars that have missed the tombstones.
             return self.restate(CreatorPhase::Idle(now));
         }
-        self.was_registered |= matches!(view.obstacle, Some(Obstacle::Registered { .. }));
         self.views.insert(registrar, view);
     }
 
@@ -259,13 +281,22 @@ impl Creator {
     }
 
     pub(super) fn retry_at(&self, now: Instant) -> Option<Instant> {
-        match self.phase {
-            CreatorPhase::Idle(at) if at > now => Some(at),
+        let retry_at = match self.phase {
+            CreatorPhase::Idle(at) => Some(at),
             _ => None,
-        }
+        };
+        let ends_at = self.blocked.and_then(|it| it.ends_at);
+        let times = retry_at.into_iter().chain(ends_at);
+        times.filter(|at| *at > now).min()
     }
 
-    pub(super) fn update(&mut self, now: Instant, peers: &Peers, rng: &mut ChaCha8Rng) {
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        peers: &Peers,
+        rng: &mut ChaCha8Rng,
+    ) {
         if let Some(own) = self.unpublished {
             // Other members publish the same deletion, and their tombstones may evict this one.
             let is_named = |view: &View| own.origins().all(|it| view.tombstones.name(it));
@@ -276,26 +307,70 @@ impl Creator {
         let waiting = match self.claim.clone() {
             _ if !self.is_busy() => None,
             Claim::Candidate => self.create(now, peers, rng),
-            Claim::Member(own) => self.confirm(now, peers, &own),
+            Claim::Member(own) => self.confirm(now, config, peers, &own),
             Claim::None => None,
         };
+        if let Some(waiting) = &waiting {
+            self.apply_recover_after(now, config, peers, waiting, rng);
+        }
         if waiting != self.waiting {
             self.waiting.clone_from(&waiting);
             self.outputs.push_back(GroupOutput::Waiting(waiting));
         }
     }
 
+    /// Forces the creation once the node has waited for unreachable nodes for `recover_after`.
+    fn apply_recover_after(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        peers: &Peers,
+        waiting: &Waiting,
+        rng: &mut ChaCha8Rng,
+    ) {
+        let may_create = !self.settings.join_only
+            && !self.settings.needs_ticket
+            && peers.connected().count() >= peers.expected().unwrap_or(0) as usize;
+        let recover_after = self.settings.recover_after.filter(|_| may_create);
+        let earlier = self.blocked.take();
+        let (names_member, earlier) = match waiting {
+            Waiting::Members {
+                is_durable: false,
+                members,
+            }
+            | Waiting::CompetingGeneration(members) => (!members.is_empty(), earlier),
+            Waiting::MissingVoters(_) => (false, earlier),
+            // The member that a lost registrar has named may still be alive, so the wait restarts.
+            Waiting::Unreachable(_) | Waiting::FirstSync { .. } => {
+                (false, earlier.filter(|it| !it.names_member))
+            }
+            _ => return,
+        };
+        let Some(recover_after) = recover_after else {
+            return;
+        };
+        let since = earlier.map_or(now, |it| it.since);
+        // Safety: a member that a registrar has recently heard is running, whatever the timeout.
+        let is_over = now.since(since) >= recover_after.max(FAILURE_TIMEOUT)
+            && (!names_member || mutant!(config, RecoverAfterIgnoresMembers));
+        // All candidates reach the timeout together. The random delay lets them join the first one.
+        let ends_at = is_over.then(|| {
+            let ends_at = earlier.and_then(|it| it.ends_at);
+            ends_at.unwrap_or_else(|| now + RETRY.nth(u32::MAX).mul_f64(rng.random()))
+        });
+        if ends_at.is_some_and(|at| now >= at) {
+            // The epoch is not raised, so a generation that was only partitioned can still win.
+            return self.force(now, self.deleted.next_epoch(), ForcedCreation::Complete);
+        }
+        self.blocked = Some(Blocked {
+            since,
+            names_member,
+            ends_at,
+        });
+    }
+
     fn has_quorum(&self, now: Instant, peers: &Peers, agreeing: BTreeSet<PeerId>) -> bool {
-        // A node that has lost its only bootstrap peer falls back to the highest-ranked nodes. That
-        // quorum need not intersect the original one, so it may be unaware of an existing
-        // generation. Do not use it to create a group that may already have data.
-        let is_new = !self.was_registered || !matches!(self.claim, Claim::Candidate);
-        let allows_fallback = self.settings.storage == Storage::InMemory && is_new;
-        peers.has_quorum(
-            agreeing,
-            now.since(self.since) >= FAILURE_TIMEOUT,
-            allows_fallback,
-        )
+        peers.has_quorum(agreeing, now.since(self.since) >= FAILURE_TIMEOUT)
     }
 
     fn agreeing(&self, agrees: impl Fn(&View) -> bool) -> BTreeSet<PeerId> {
@@ -360,7 +435,7 @@ impl Creator {
         }
         let waited = now.since(self.since);
         // The catalog may list a member that this quorum does not know, for example because the
-        // member's registration has expired. Such a catalog entry delays the attempt but does not
+        // member has not registered yet. Such a catalog entry delays the attempt but does not
         // prevent it. The entry does not prove that the group exists, because it is not signed by a
         // writer and remains after its node has failed.
         if is_due && (!self.is_advertised || waited >= ADVERTISED_TIMEOUT) {
@@ -375,7 +450,13 @@ impl Creator {
         None
     }
 
-    fn confirm(&mut self, now: Instant, peers: &Peers, own: &Registration) -> Option<Waiting> {
+    fn confirm(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        peers: &Peers,
+        own: &Registration,
+    ) -> Option<Waiting> {
         let rival = self.obstacle(peers);
         let has_quorum = self.has_quorum(now, peers, self.agreeing(|view| view.is_accepted));
         self.is_confirmed = match (self.forced, own.unconfirmed) {
@@ -386,6 +467,9 @@ impl Creator {
             (None, Some(Unconfirmed::Recovered)) => {
                 rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)
             }
+            // Safety: the first write would have one copy, although other writers have asked for
+            // the group. The wait is limited, because a candidate may lack a ticket or a connection.
+            (None, _) if has_quorum && self.awaits_candidate(now, config) => return None,
             (None, _) => has_quorum,
         };
         if self.is_confirmed {
@@ -398,10 +482,19 @@ impl Creator {
         }
     }
 
+    fn awaits_candidate(&self, now: Instant, config: &Config) -> bool {
+        let mut views = self.views.values();
+        views.any(|view| matches!(view.obstacle, Some(Obstacle::Attempt(_))))
+            && now.since(self.since) < LINK_TIMEOUT
+            && !mutant!(config, CandidatesNotAwaited)
+    }
+
     /// Returns the highest epoch that any registrar reports as registered.
     fn registered_epoch(&self) -> Option<u32> {
         let epochs = self.views.values().filter_map(|view| match view.obstacle {
-            Some(Obstacle::Registered { epoch, .. }) => Some(epoch),
+            Some(Obstacle::Registered { epoch, .. } | Obstacle::Silent { epoch, .. }) => {
+                Some(epoch)
+            }
             _ => None,
         });
         epochs.max()
@@ -409,14 +502,13 @@ impl Creator {
 
     // ---- Reasons ----
 
-    /// Returns the first refusal of a listed registrar. One refusal stops the creation, even if a
-    /// quorum would agree.
+    /// Returns a refusal of a listed registrar. One refusal stops the creation, even if a quorum
+    /// would agree.
     fn obstacle(&self, peers: &Peers) -> Option<Waiting> {
-        let mut views = self
-            .views
-            .iter()
-            .filter(|(peer, _)| peers.listed().contains(peer));
-        views.find_map(|(peer, view)| {
+        let views = self.views.iter();
+        let refusing =
+            views.filter(|(peer, view)| peers.listed().contains(peer) && !view.is_accepted);
+        let reasons = refusing.filter_map(|(peer, view)| {
             Some(match view.obstacle.as_ref()? {
                 Obstacle::Registered {
                     is_durable,
@@ -426,25 +518,31 @@ impl Creator {
                     is_durable: *is_durable,
                     members: members[..].into(),
                 },
+                Obstacle::Silent { voters, .. } => Waiting::MissingVoters(voters[..].into()),
                 Obstacle::Attempt(creator) => Waiting::Attempt(*creator),
                 Obstacle::Full => Waiting::TableFull(*peer),
             })
-        })
+        });
+        // Safety: the reason decides whether a creation can be forced, so a registrar that still
+        // hears a member overrides one that does not.
+        reasons.min_by_key(|reason| !reason.names_live_node())
     }
 
     /// Returns why the registrars form no quorum, or `None` if their replies are in flight.
     fn missing_quorum(&self, now: Instant, peers: &Peers) -> Option<Waiting> {
-        if peers.list().entries.is_empty() {
+        let statuses = || {
+            let listed = peers.listed().iter();
+            listed.filter_map(|peer| Some((*peer, peers.status(peer)?)))
+        };
+        let unreachable = || {
+            let named = peers.describe_unreachable().take(NAMED_MAX);
+            named.map(Into::into).collect()
+        };
+        let is_searching =
+            statuses().any(|(_, it)| it.list.entries.is_empty()) && peers.unreachable().is_empty();
+        if peers.list().entries.is_empty() || is_searching {
             return Some(Waiting::Searching);
         }
-        let unreachable = || {
-            peers
-                .unreachable()
-                .into_iter()
-                .take(super::messages::NAMED_MAX)
-                .map(|it| it.0.into())
-                .collect()
-        };
         if !self.has_quorum(now, peers, peers.connected().collect()) {
             let expected = peers
                 .expected()
@@ -453,16 +551,13 @@ impl Creator {
                 expected.map_or_else(|| Waiting::Unreachable(unreachable()), Waiting::Expected),
             );
         }
-        peers
-            .listed()
-            .iter()
-            .find_map(|peer| match peers.status(peer)?.stage {
-                stage if stage.serves(self.settings.storage) => None,
-                RegistrarStage::Cold => Some(Waiting::ColdStart(*peer)),
-                _ => Some(Waiting::FirstSync {
-                    peer: *peer,
-                    unreachable: unreachable(),
-                }),
-            })
+        statuses().find_map(|(peer, status)| match status.stage {
+            RegistrarStage::Serving => None,
+            RegistrarStage::Cold => Some(Waiting::ColdStart(peer)),
+            RegistrarStage::Syncing | RegistrarStage::Partial => Some(Waiting::FirstSync {
+                peer,
+                unreachable: unreachable(),
+            }),
+        })
     }
 }

@@ -7,7 +7,7 @@ use smalti_base::id::{GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::HostAddr;
 
-use super::messages::{RegistrarReply, RegistrarRequest, StoredTable};
+use super::messages::{RegistrarReply, RegistrarRequest, StoredTable, VoterReport};
 use super::proof::Prover;
 use super::waiting::Waiting;
 use crate::config::Storage;
@@ -34,6 +34,8 @@ pub struct Config {
     pub cold_wait_by_name: Duration,
     /// Whether the node has a data directory.
     pub has_disk: bool,
+    /// Whether the node runs only for one command, so that other nodes must not depend on it.
+    pub is_short_lived: bool,
     /// The deliberate bug to enable.
     #[cfg(feature = "testing")]
     pub mutant: Option<smalti_base::Mutant>,
@@ -52,38 +54,24 @@ impl Config {
             cold_wait: Duration::ZERO,
             cold_wait_by_name: Duration::ZERO,
             has_disk: false,
+            is_short_lived: false,
             #[cfg(feature = "testing")]
             mutant: None,
         }
     }
-
-    /// Returns the eligibility that the node must advertise in the catalog from its start.
-    #[must_use]
-    pub fn eligibility(&self) -> Option<Eligibility> {
-        let Some(first) = self.list.first() else {
-            return Some(Eligibility::Unlisted);
-        };
-        let has_one_entry = self.list.iter().all(|entry| entry == first);
-        (has_one_entry && self.expect.is_none()).then_some(Eligibility::Fallback)
-    }
 }
 
-/// The reason why a node can act as a bootstrap peer although no bootstrap list names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Eligibility {
-    /// The node has no bootstrap list.
-    Unlisted,
-    /// The node lists only one peer, and uses the fallback if that peer fails.
-    Fallback,
-}
-
-/// The oldest nodes of each [`Eligibility`], oldest first. The local node is ranked like any other.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranking {
-    /// The nodes with [`Eligibility::Unlisted`].
-    pub unlisted: Vec<PeerId>,
-    /// The nodes with [`Eligibility::Fallback`], whether or not they are using the fallback.
-    pub fallback: Vec<PeerId>,
+/// The parts of a node's catalog entry that group creation uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CatalogNode {
+    /// The time of the node's start according to its own clock, which orders the nodes by age.
+    pub started: u64,
+    /// The node's name.
+    pub name: Option<Arc<str>>,
+    /// Whether the node has carried out [`Output::Rank`].
+    pub is_ranked: bool,
+    /// Whether the node has another key at each start.
+    pub has_fresh_key: bool,
 }
 
 /// An entry of the bootstrap list.
@@ -115,6 +103,8 @@ pub struct GroupSettings {
     pub join_only: bool,
     /// Whether the node waits for [`GroupInput::Admitted`] before it creates the group.
     pub needs_ticket: bool,
+    /// See [`recover_after`](crate::config::Config::recover_after).
+    pub recover_after: Option<Duration>,
 }
 
 /// An input of the state machine.
@@ -136,10 +126,10 @@ pub enum Input {
     SessionClosed(PeerId),
     /// This run of a node has announced its departure from the network.
     Departed(PeerId, Incarnation),
-    /// The ranking has changed. The first input of this kind follows the search for other nodes.
-    Ranking(Ranking),
-    /// The node has received the catalog entry of another node for the first time.
-    CatalogSynced,
+    /// The catalog entries of these nodes, including the local one, have changed or were removed.
+    Catalog(Vec<(PeerId, Option<CatalogNode>)>),
+    /// The node has searched for other nodes long enough to find a running network.
+    Searched,
     /// The table of the last [`Output::Save`] is durable.
     Saved,
     /// The node has joined a group.
@@ -157,13 +147,16 @@ pub enum GroupInput {
     Claim(Claim),
     /// Whether the catalog lists another node that holds the group's log.
     Advertised(bool),
+    /// The voters of an in-memory group while this node leads it, and `None` afterwards.
+    Voters(Option<VoterReport>),
     /// The node holds a valid ticket for the group.
     Admitted,
     /// Changes [`GroupSettings::join_only`].
     JoinOnly(bool),
     /// Changes [`GroupSettings::storage`], because the node has adopted that of the members.
     Storage(Storage),
-    /// An operator creates the group without a quorum. Ignored unless the node is a candidate.
+    /// An operator creates the group without a quorum, or confirms the node's own generation.
+    /// Ignored unless the node waits for either.
     Force {
         /// Whether the confirmation waits for [`Restored`](Self::Restored).
         is_restore: bool,
@@ -180,6 +173,8 @@ pub enum GroupInput {
 /// An output of the state machine.
 #[derive(Clone, Debug)]
 pub enum Output {
+    /// Mark the node's catalog entry, so that nodes without a bootstrap list can give it a seat.
+    Rank,
     /// Resolve the names.
     Resolve(Vec<HostAddr>),
     /// Find out which node answers at the addresses. Failures need not be reported.

@@ -18,8 +18,8 @@ pub(super) const SEATS_MAX: usize = 64 * ADDRESSES_MAX;
 pub(super) struct BootstrapList {
     #[serde(deserialize_with = "decode_entries")]
     pub(super) entries: Vec<Vec<Seat>>,
-    /// Whether the node has lost its only bootstrap peer, and the entries are the highest-ranked
-    /// reachable nodes instead.
+    /// Set only by peers with wire version 17, which replace an unreachable bootstrap peer with any
+    /// nodes that they reach. Such a list has no quorum.
     pub(super) is_fallback: bool,
 }
 
@@ -39,6 +39,24 @@ pub(super) struct Seat {
 }
 
 impl BootstrapList {
+    /// Returns a list with one entry for each of `peers`.
+    pub(super) fn of(peers: impl IntoIterator<Item = PeerId>) -> Self {
+        let seat = |peer| Seat {
+            peer: Some(peer),
+            has_failed: false,
+        };
+        Self {
+            entries: peers.into_iter().map(|peer| vec![seat(peer)]).collect(),
+            is_fallback: false,
+        }
+    }
+
+    /// Returns the id of the listed node, if the list has one seat.
+    pub(super) fn only_peer(&self) -> Option<PeerId> {
+        let mut seats = self.entries.iter().flatten();
+        seats.next().filter(|_| seats.next().is_none())?.peer
+    }
+
     /// Returns the ids of the listed nodes.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         self.entries.iter().flatten().filter_map(|seat| seat.peer)
@@ -63,7 +81,8 @@ impl BootstrapList {
             2 * seats.iter().filter(|seat| agrees(seat)).count() > seats.len()
                 && seats.iter().all(is_excused)
         };
-        2 * self.entries.iter().filter(entry_agrees).count() > self.entries.len()
+        let agreeing_entries = self.entries.iter().filter(entry_agrees).count();
+        !self.is_fallback && 2 * agreeing_entries > self.entries.len()
     }
 
     /// Removes seats and entries that repeat a node, so that no node counts twice.

@@ -7,9 +7,8 @@ use smalti_base::id::{Digest, GroupId, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant};
 
-use super::FAILURE_TIMEOUT;
 use super::creator::Creator;
-use super::io::{Config, Input, ListEntry, Output};
+use super::io::{Config, GroupInput, Input, ListEntry, Output};
 use super::messages::{
     RegistrarReply, RegistrarRequest, RegistrarStage, RegistrarStatus, StoredTable, ToClient,
     ToRegistrar,
@@ -31,6 +30,8 @@ pub struct Bootstrap {
     peers: Peers,
     registrar: Registrar,
     sync: FirstSync,
+    /// The registrars whose tables were requested on the current link for a change of the seats.
+    reading: BTreeSet<PeerId>,
     groups: BTreeMap<GroupId, Creator>,
     /// The sequence number of the last statement.
     sequence: u64,
@@ -50,7 +51,6 @@ struct FirstSync {
     requested: BTreeMap<PeerId, bool>,
     received: BTreeSet<PeerId>,
     is_complete: bool,
-    has_majority: bool,
     /// Whether a table has been received from a registrar that was serving.
     is_warm: bool,
 }
@@ -67,6 +67,7 @@ impl Bootstrap {
             peers: Peers::new(now, config.clone(), stored.last_ids.clone()),
             registrar: Registrar::new(now, config.clone(), stored),
             sync: FirstSync::default(),
+            reading: BTreeSet::new(),
             groups: BTreeMap::new(),
             sequence: 0,
             knows_list: config.list.iter().all(has_id),
@@ -103,6 +104,13 @@ impl Bootstrap {
             .then(|| groups.collect())
     }
 
+    /// Returns the members that are registered at this node but not connected to it, in the groups
+    /// for which a node waits.
+    #[must_use]
+    pub fn silent_members(&self) -> BTreeSet<PeerId> {
+        self.registrar.silent_members()
+    }
+
     /// Returns whether other nodes depend on this node's registrar.
     fn is_listed(&self) -> bool {
         let local = self.config.local;
@@ -131,6 +139,13 @@ impl Bootstrap {
     fn send_statement(&mut self, peer: PeerId, group: GroupId) {
         if let Some(statement) = self.groups.get(&group).and_then(|it| it.statement(&peer)) {
             self.send(peer, ToRegistrar::State(group, Box::new(statement)));
+            self.send_voters(peer, group);
+        }
+    }
+
+    fn send_voters(&mut self, peer: PeerId, group: GroupId) {
+        if let Some(report) = self.groups.get(&group).and_then(|it| it.voters.clone()) {
+            self.send(peer, ToRegistrar::Voters(group, Box::new(report)));
         }
     }
 
@@ -157,6 +172,7 @@ impl Bootstrap {
     /// Forgets the state of the link to `peer`.
     fn forget(&mut self, peer: PeerId) {
         self.sync.requested.remove(&peer);
+        self.reading.remove(&peer);
         for creator in self.groups.values_mut() {
             creator.forget(&peer);
         }
@@ -170,7 +186,7 @@ impl Bootstrap {
         if !self.peers.record_received(now, peer, status) {
             return;
         }
-        let is_syncing = self.sync.requested.contains_key(&peer);
+        let is_syncing = self.sync.requested.contains_key(&peer) || self.reading.contains(&peer);
         match reply {
             ToClient::View(group, view) => {
                 if let Some(creator) = self.groups.get_mut(&group) {
@@ -181,6 +197,7 @@ impl Bootstrap {
             ToClient::TableEnd { was_serving } if is_syncing => {
                 self.sync.received.insert(peer);
                 self.sync.is_warm |= was_serving;
+                self.peers.table_received(peer);
             }
             _ => {}
         }
@@ -215,9 +232,9 @@ impl Bootstrap {
         let sync = &mut self.sync;
         // Safety: without the first sync, a peer that has lost its record of a group and a peer
         // that never had one could form a quorum, and the group would be created again.
-        sync.is_complete |= !list.is_fallback && list.is_unanimous(|it| sync.received.contains(it));
-        sync.is_complete |= mutant!(self.config, FirstSyncSkipped);
-        sync.has_majority |= uptime >= FAILURE_TIMEOUT && list.has_quorum(&sync.received, true);
+        sync.is_complete |= list.is_unanimous(|it| sync.received.contains(it))
+            || mutant!(self.config, FirstSyncSkipped)
+            || (mutant!(self.config, FirstSyncOfMajority) && list.has_quorum(&sync.received, true));
         // If all listed peers have lost their state, only the members know of their groups. The
         // cold wait gives them time to reconnect and register again.
         let cold_wait = if is_by_name || self.registrar.is_listed_by_name {
@@ -226,23 +243,35 @@ impl Bootstrap {
             self.config.cold_wait
         };
         let is_warm = sync.is_warm || uptime >= cold_wait || mutant!(self.config, ColdWaitSkipped);
-        match (sync.is_complete, sync.has_majority) {
-            (false, false) => RegistrarStage::Syncing,
-            _ if !is_warm => RegistrarStage::Cold,
-            (true, _) => RegistrarStage::Serving,
-            (false, true) => RegistrarStage::Partial,
+        match (sync.is_complete, is_warm) {
+            (false, _) => RegistrarStage::Syncing,
+            (true, false) => RegistrarStage::Cold,
+            (true, true) => RegistrarStage::Serving,
+        }
+    }
+
+    /// Requests the tables that the node needs before it changes its seats.
+    fn read_tables(&mut self) {
+        let missing = self.peers.missing_tables();
+        let requested = std::mem::replace(&mut self.reading, missing.clone());
+        for peer in missing.difference(&requested) {
+            self.send(*peer, ToRegistrar::Sync);
         }
     }
 
     fn turn(&mut self, now: Instant) {
-        // A node that has never used a group and is not a bootstrap peer needs no links. After its
-        // last group, a node keeps them, because a registrar may have missed its leave message.
+        // A node with a fixed list needs no links until it uses a group or is a bootstrap peer.
+        // After its last group, it keeps them, because a registrar may have missed its leave message.
         let has_used_groups = !self.groups.is_empty() || self.sequence > 0;
         let has_peers_to_serve = self.registrar.has_remote_clients()
             || (!self.config.list.is_empty() && self.is_listed());
-        let is_active = has_peers_to_serve || has_used_groups || !self.knows_list;
+        let is_active = has_peers_to_serve
+            || has_used_groups
+            || !self.knows_list
+            || self.peers.is_following(now);
         if is_active {
             self.peers.update(now);
+            self.read_tables();
             self.registrar.store_last_ids(self.peers.last_ids());
             self.knows_list |= self.peers.list().is_unanimous(|_| true);
             let stage = self.stage(now);
@@ -270,7 +299,7 @@ impl Bootstrap {
         let mut changed = Vec::new();
         let mut ended = Vec::new();
         for (group, creator) in &mut self.groups {
-            creator.update(now, &self.peers, &mut self.rng);
+            creator.update(now, &self.config, &self.peers, &mut self.rng);
             let outputs = creator.outputs.drain(..);
             self.pending
                 .extend(outputs.map(|output| Output::Group(*group, output)));
@@ -348,9 +377,16 @@ impl Machine for Bootstrap {
                 self.pending.append(&mut self.registrar.outputs);
             }
             Input::SessionClosed(peer) => self.registrar.close(peer),
-            Input::Departed(peer, incarnation) => self.registrar.departed(now, peer, incarnation),
-            Input::Ranking(ranking) => self.peers.ranking = ranking,
-            Input::CatalogSynced => self.peers.joined_at = Some(now),
+            Input::Departed(peer, incarnation) => {
+                self.peers.departed(peer);
+                self.registrar.departed(now, peer, incarnation);
+            }
+            Input::Catalog(changes) => {
+                for (peer, entry) in changes {
+                    self.peers.directory.update(now, peer, entry);
+                }
+            }
+            Input::Searched => self.peers.directory.has_searched = true,
             Input::Saved => self.registrar.saved(),
             Input::Join(group, settings) => {
                 let mut creator = Creator::new(now, &self.config, group, *settings);
@@ -360,8 +396,14 @@ impl Machine for Bootstrap {
                 self.groups.insert(group, creator);
             }
             Input::Group(group, input) => {
+                let reports_voters = matches!(input, GroupInput::Voters(_));
                 if let Some(creator) = self.groups.get_mut(&group) {
                     creator.handle(now, input);
+                }
+                if reports_voters {
+                    for peer in self.peers.connected().collect::<Vec<_>>() {
+                        self.send_voters(peer, group);
+                    }
                 }
             }
             Input::Leave(group) => {

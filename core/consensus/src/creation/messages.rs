@@ -7,14 +7,15 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, GroupId, Incarnation, PeerId};
 use smalti_base::time::Duration;
-use smalti_base::wire::bounded_list;
+use smalti_base::wire::{WireVersion, bounded_list};
 
 use super::list::BootstrapList;
 use super::proof::{Credential, Tombstones};
 use crate::config::Storage;
 use crate::driver::Claim;
 use crate::entries::Deletions;
-use crate::ids::Generation;
+use crate::ids::{Generation, Term};
+use crate::messages::MEMBERS_MAX;
 
 /// The number of rows at which a part of the table is full. Each group counts as several rows.
 pub(super) const PART_ROWS_MAX: usize = 64;
@@ -32,6 +33,55 @@ pub struct RegistrarRequest(pub(super) ToRegistrar);
 /// A message from a registrar to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistrarReply(pub(super) ToClient);
+
+impl RegistrarRequest {
+    /// Returns the wire version that has introduced the request.
+    #[must_use]
+    pub fn since(&self) -> WireVersion {
+        match self.0 {
+            ToRegistrar::Voters(..) => WireVersion::V18,
+            _ => WireVersion::default(),
+        }
+    }
+}
+
+impl RegistrarReply {
+    /// Returns the wire version that has introduced the newest part of the reply.
+    #[must_use]
+    pub fn since(&self) -> WireVersion {
+        match &self.0 {
+            ToClient::View(_, view) if matches!(view.obstacle, Some(Obstacle::Silent { .. })) => {
+                WireVersion::V18
+            }
+            _ => WireVersion::default(),
+        }
+    }
+
+    /// Converts the reply into one that every client can decode.
+    pub fn downgrade(&mut self) {
+        if let ToClient::View(_, view) = &mut self.0
+            && let Some(Obstacle::Silent { epoch, .. }) = view.obstacle
+        {
+            view.obstacle = Some(Obstacle::Registered {
+                is_durable: false,
+                epoch,
+                members: Vec::new(),
+            });
+        }
+    }
+}
+
+/// The voters of an in-memory group, according to its leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoterReport {
+    /// The leader's generation.
+    pub generation: Generation,
+    /// The leader's term.
+    pub term: Term,
+    /// The voters. While they change, these are the previous and the incoming ones.
+    #[serde(deserialize_with = "bounded_list::vec::<_, _, { 2 * MEMBERS_MAX }>")]
+    pub voters: Vec<PeerId>,
+}
 
 /// The durable state of a registrar.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +117,8 @@ pub(super) enum ToRegistrar {
     State(GroupId, Box<Statement>),
     /// The client has left a group. The number is the next [sequence](Statement::sequence).
     Leave(GroupId, u64),
+    /// Follows each statement of a leader, and each change of its voters.
+    Voters(GroupId, Box<VoterReport>),
 }
 
 /// A client's complete state in one group.
@@ -127,15 +179,9 @@ pub(super) enum RegistrarStage {
     Syncing,
     /// The registrar waits for members to reconnect.
     Cold,
-    /// The registrar has read a majority of the tables, and serves in-memory groups.
+    /// Sent only by peers with wire version 17, which have read a majority of the tables.
     Partial,
     Serving,
-}
-
-impl RegistrarStage {
-    pub(super) fn serves(self, storage: Storage) -> bool {
-        self == Self::Serving || (self == Self::Partial && storage == Storage::InMemory)
-    }
 }
 
 /// A registrar's knowledge of a group. A confirmed member receives only the first two fields.
@@ -149,6 +195,7 @@ pub(super) struct View {
     /// Whether the registrar has accepted the client's statement. A registration counts as accepted
     /// once the registrar has stored it and knows of no rival generation.
     pub(super) is_accepted: bool,
+    /// An accepted creation has an [`Obstacle::Attempt`] while that candidate has yet to join it.
     pub(super) obstacle: Option<Obstacle>,
 }
 
@@ -158,12 +205,19 @@ pub(super) enum Obstacle {
     Registered {
         is_durable: bool,
         epoch: u32,
+        /// Some of the members that were heard within the failure timeout.
         #[serde(deserialize_with = "bounded_list::vec::<_, _, NAMED_MAX>")]
         members: Vec<PeerId>,
     },
     Attempt(PeerId),
     /// The table has no room for the client's row.
     Full,
+    /// An in-memory group is registered, and all members have been silent for the failure timeout.
+    Silent {
+        epoch: u32,
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, NAMED_MAX>")]
+        voters: Vec<PeerId>,
+    },
 }
 
 /// The rows that block the creation of one group, as they are sent in a first sync and stored on

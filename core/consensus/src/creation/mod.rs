@@ -17,20 +17,26 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `machine` | inputs, outputs and the first sync |
-//! | `peers`, `list` | links to the bootstrap peers, and the definition of a quorum |
+//! | `peers`, `links`, `list` | links to the bootstrap peers, and the definition of a quorum |
+//! | `seats`, `contact` | the list of a node that has none, or lists only a temporary peer |
+//! | `directory` | the nodes in the catalog |
 //! | `creator` | the three steps, for one group |
 //! | `registrar`, `table` | the registrar's sessions, and the rows of one group |
 //! | `messages`, `proof` | the wire format, and signatures |
 //! | `waiting` | the reasons why a group is not created |
 
+mod contact;
 mod creator;
+mod directory;
 mod io;
+mod links;
 mod list;
 mod machine;
 mod messages;
 mod peers;
 mod proof;
 mod registrar;
+mod seats;
 mod stored;
 mod table;
 #[cfg(feature = "testing")]
@@ -42,10 +48,10 @@ mod waiting;
 use smalti_base::time::Duration;
 
 pub use self::io::{
-    Config, Eligibility, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output, Ranking,
+    CatalogNode, Config, GroupInput, GroupOutput, GroupSettings, Input, ListEntry, Output,
 };
 pub use self::machine::Bootstrap;
-pub use self::messages::{RegistrarReply, RegistrarRequest, StoredTable};
+pub use self::messages::{RegistrarReply, RegistrarRequest, StoredTable, VoterReport};
 pub use self::proof::Prover;
 pub use self::waiting::Waiting;
 
@@ -55,6 +61,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Both ends close a link on which they have received nothing for this long.
 const LINK_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The time after which an unreachable node is assumed to have failed. Its in-memory registrations
-/// expire, and the quorum rules are relaxed.
+/// The time after which an unreachable node's attempts expire, and an operator or `recover_after`
+/// may create its groups again. It never proves that the node has ended.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,63 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use smalti_base::backoff::Backoff;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HostAddr;
 
-use super::io::{Config, Eligibility, ListEntry, Output, Ranking};
+use super::contact::Contact;
+use super::directory::Directory;
+use super::io::{Config, ListEntry, Output};
+use super::links::{Down, RETRY, RegistrarLink, RegistrarLinks};
 use super::list::{ADDRESSES_MAX, BootstrapList, Seat};
 use super::messages::{LastIds, RegistrarRequest, RegistrarStatus, ToRegistrar};
+use super::seats::{Seats, Surroundings};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 
-const RETRY: Backoff = Backoff::exponential(Duration::from_millis(500), Duration::from_secs(3));
 /// The interval between lookups of a name whose addresses all answer.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of registrars, including those on the lists of other registrars.
-const LINKS_MAX: usize = 128;
-/// The number of ranked nodes that act as the bootstrap peers of a node that has no bootstrap list
-/// or uses the fallback.
-const RANKED_SEATS: usize = 3;
-/// A ranked node is skipped after it has been unreachable for this long.
-const RANKED_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The retry state of a lookup, an address or a link that is down.
-#[derive(Clone, Copy, Debug)]
-struct Down {
-    since: Instant,
-    retry_at: Instant,
-    failures: u32,
-}
-
-impl Down {
-    const fn new(since: Instant) -> Self {
-        Self {
-            since,
-            retry_at: since,
-            failures: 0,
-        }
-    }
-
-    /// Returns whether a retry is due, and if so schedules the next one.
-    fn is_due(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.retry_at;
-        if is_due {
-            self.retry_at = now + RETRY.nth(self.failures);
-            self.failures = self.failures.saturating_add(1);
-        }
-        is_due
-    }
-}
-
+/// The origin of the list that a node uses.
 #[derive(Debug)]
-enum RegistrarLink {
-    Down(Down),
-    Up {
-        last_contact: Instant,
-        status: Option<RegistrarStatus>,
-    },
+enum ListSource {
+    Configuration,
+    Contact(Contact),
+    Seats(Seats),
 }
 
 /// An address of a list entry without an id.
@@ -81,11 +47,9 @@ pub(super) struct Peers {
     lookups: BTreeMap<Vec<HostAddr>, Lookup>,
     addresses: BTreeMap<Vec<SocketAddr>, Address>,
     last_ids: LastIds,
-    links: BTreeMap<PeerId, RegistrarLink>,
-    /// Empty while the node searches for other nodes.
-    pub(super) ranking: Ranking,
-    /// When the node first received the catalog entry of another node.
-    pub(super) joined_at: Option<Instant>,
+    links: RegistrarLinks,
+    pub(super) directory: Directory,
+    source: ListSource,
     list: BootstrapList,
     /// The registrars on this node's list and, transitively, on their lists.
     listed: BTreeSet<PeerId>,
@@ -95,18 +59,29 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(now: Instant, config: Config, last_ids: LastIds) -> Self {
-        Self {
+        let mut peers = Self {
             config,
             last_ids,
             lookups: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            links: BTreeMap::new(),
-            ranking: Ranking::default(),
-            joined_at: None,
+            links: RegistrarLinks::default(),
+            directory: Directory::default(),
+            source: ListSource::Configuration,
             list: BootstrapList::default(),
             listed: BTreeSet::new(),
             ping_at: now,
             outputs: VecDeque::new(),
+        };
+        if peers.config.list.is_empty() {
+            peers.use_seats(Seats::default());
+        }
+        peers
+    }
+
+    fn use_seats(&mut self, seats: Seats) {
+        self.source = ListSource::Seats(seats);
+        if !self.config.is_short_lived {
+            self.outputs.push_back(Output::Rank);
         }
     }
 
@@ -127,14 +102,25 @@ impl Peers {
     }
 
     pub(super) fn connected(&self) -> impl Iterator<Item = PeerId> {
-        let links = self.links.iter();
-        links.filter_map(|(peer, link)| matches!(link, RegistrarLink::Up { .. }).then_some(*peer))
+        self.links.connected()
     }
 
     pub(super) fn status(&self, peer: &PeerId) -> Option<&RegistrarStatus> {
-        match self.links.get(peer)? {
-            RegistrarLink::Up { status, .. } => status.as_ref(),
-            RegistrarLink::Down(_) => None,
+        self.links.status(peer)
+    }
+
+    /// Returns whether the node needs its links even without a group. A list that depends on other
+    /// nodes must be known before those become unreachable.
+    pub(super) fn is_following(&self, now: Instant) -> bool {
+        let is_derived = !matches!(self.source, ListSource::Configuration);
+        !self.config.is_short_lived && (is_derived || self.configured_contact(now).is_some())
+    }
+
+    /// Returns the registrars whose tables the node needs before it changes its seats.
+    pub(super) fn missing_tables(&self) -> BTreeSet<PeerId> {
+        match &self.source {
+            ListSource::Seats(seats) => seats.missing_tables().collect(),
+            _ => BTreeSet::new(),
         }
     }
 
@@ -142,45 +128,39 @@ impl Peers {
     ///
     /// A registrar counts only if `agreeing` also contains a quorum of that registrar's own list.
     /// Otherwise, two nodes that list different members of one network would have disjoint quorums.
-    pub(super) fn has_quorum(
-        &self,
-        mut agreeing: BTreeSet<PeerId>,
-        is_overdue: bool,
-        allows_fallback: bool,
-    ) -> bool {
+    pub(super) fn has_quorum(&self, mut agreeing: BTreeSet<PeerId>, is_overdue: bool) -> bool {
         // A DNS name requires all of its addresses until the wait is overdue. The set of addresses
         // can grow, and majorities of the old and the new set need not intersect.
         let is_overdue = is_overdue || mutant!(self.config, MajorityOfAddresses);
-        let has_quorum = |list: &BootstrapList, agreeing: &BTreeSet<PeerId>| {
-            if !list.is_fallback {
-                return list.has_quorum(agreeing, is_overdue);
-            }
-            // The fallback requires every seat. The lists of two nodes differ while nodes join or
-            // fail, and a node without a bootstrap list does not rank the nodes that fall back.
-            // Majorities of such lists need not intersect, but all of the lists contain the
-            // highest-ranked reachable node.
-            let is_majority_enough = mutant!(self.config, MajorityOfFallback);
-            allows_fallback
-                && (list.is_unanimous(|peer| agreeing.contains(peer))
-                    || (is_majority_enough && list.has_quorum(agreeing, is_overdue)))
-        };
         agreeing.retain(|peer| self.listed.contains(peer));
-        while !mutant!(self.config, PeerListQuorumSkipped) {
-            let lacks_quorum = |peer: &&PeerId| {
-                let status = self.status(peer);
-                !status.is_some_and(|status| has_quorum(&status.list, &agreeing))
-            };
-            let Some(peer) = agreeing.iter().find(lacks_quorum).copied() else {
-                break;
-            };
-            agreeing.remove(&peer);
+        if !mutant!(self.config, PeerListQuorumSkipped) {
+            self.links
+                .retain_backed(&mut agreeing, |list, it| list.has_quorum(it, is_overdue));
         }
         let expected = self.config.expect.unwrap_or(0) as usize;
-        has_quorum(&self.list, &agreeing) && agreeing.len() >= expected
+        self.list.has_quorum(&agreeing, is_overdue) && agreeing.len() >= expected
     }
 
     /// Returns the name of each unreachable bootstrap peer, and since when it is unreachable.
     pub(super) fn unreachable(&self) -> Vec<(String, Instant)> {
+        self.unreachable_as(PeerId::short)
+    }
+
+    /// Describes each unreachable bootstrap peer for an operator, who may have to restart it under
+    /// its node name.
+    pub(super) fn describe_unreachable(&self) -> impl Iterator<Item = String> {
+        let describe = |peer: &PeerId| {
+            let listed = self.directory.get(peer).and_then(|it| it.name.as_deref());
+            let name = match &self.source {
+                ListSource::Seats(seats) => listed.or_else(|| seats.name_of(peer)),
+                _ => listed,
+            };
+            name.map_or_else(|| peer.short(), |name| format!("{} [{name}]", peer.short()))
+        };
+        self.unreachable_as(describe).into_iter().map(|it| it.0)
+    }
+
+    fn unreachable_as(&self, describe: impl Fn(&PeerId) -> String) -> Vec<(String, Instant)> {
         let entries = self.config.list.iter();
         let entries = entries.filter(|entry| self.connected_stand_in(entry).is_none());
         let names = entries.clone().filter_map(|entry| {
@@ -195,13 +175,11 @@ impl Peers {
             let address = self.addresses.get(&at).filter(|it| it.peer.is_none())?;
             Some((at.first()?.to_string(), address.down.since))
         });
-        let peers = self
-            .listed
-            .iter()
-            .filter_map(|peer| match self.links.get(peer)? {
-                RegistrarLink::Down(down) => Some((peer.short(), down.since)),
-                RegistrarLink::Up { .. } => None,
-            });
+        let peers = self.listed.iter();
+        let peers = peers.filter_map(|peer| {
+            let since = self.links.down_since(peer)?;
+            Some((describe(peer), since))
+        });
         names.chain(addresses).chain(peers).collect()
     }
 
@@ -222,9 +200,21 @@ impl Peers {
         }
     }
 
+    pub(super) fn departed(&mut self, peer: PeerId) {
+        if let ListSource::Seats(seats) = &mut self.source {
+            seats.departed(peer);
+        }
+    }
+
+    pub(super) fn table_received(&mut self, peer: PeerId) {
+        if let ListSource::Seats(seats) = &mut self.source {
+            seats.table_received(peer);
+        }
+    }
+
     /// Records an open link, and returns whether the link is wanted.
     pub(super) fn connect(&mut self, now: Instant, peer: PeerId) -> bool {
-        let Some(link) = self.links.get_mut(&peer) else {
+        let Some(link) = self.links.by_peer.get_mut(&peer) else {
             self.outputs.push_back(Output::Disconnect(peer));
             return false;
         };
@@ -236,13 +226,13 @@ impl Peers {
     }
 
     pub(super) fn disconnected(&mut self, now: Instant, peer: PeerId) {
-        let Some(RegistrarLink::Up { last_contact, .. }) = self.links.get(&peer) else {
+        let Some(RegistrarLink::Up { last_contact, .. }) = self.links.by_peer.get(&peer) else {
             return;
         };
         // The delay prevents a busy loop if the peer closes each link immediately.
         let mut down = Down::new(*last_contact);
         down.retry_at = now + RETRY.nth(0) / 4;
-        self.links.insert(peer, RegistrarLink::Down(down));
+        self.links.by_peer.insert(peer, RegistrarLink::Down(down));
         self.forget_addresses(peer, down);
     }
 
@@ -265,7 +255,7 @@ impl Peers {
         let Some(RegistrarLink::Up {
             last_contact,
             status,
-        }) = self.links.get_mut(&peer)
+        }) = self.links.by_peer.get_mut(&peer)
         else {
             return false;
         };
@@ -279,10 +269,14 @@ impl Peers {
     /// Brings forward the retries of all failed lookups, addresses and links, because a node has
     /// just started.
     pub(super) fn retry_soon(&mut self, now: Instant) {
-        let links = self.links.values_mut().filter_map(|link| match link {
-            RegistrarLink::Down(down) => Some(down),
-            RegistrarLink::Up { .. } => None,
-        });
+        let links = self
+            .links
+            .by_peer
+            .values_mut()
+            .filter_map(|link| match link {
+                RegistrarLink::Down(down) => Some(down),
+                RegistrarLink::Up { .. } => None,
+            });
         let addresses = self.addresses.values_mut().map(|it| &mut it.down);
         let lookups = self.lookups.values_mut().map(|it| &mut it.down);
         for down in links.chain(addresses).chain(lookups) {
@@ -294,7 +288,7 @@ impl Peers {
 
     /// Closes all links. The list keeps its last value.
     pub(super) fn stop(&mut self) {
-        let links = std::mem::take(&mut self.links);
+        let links = std::mem::take(&mut self.links.by_peer);
         self.outputs
             .extend(links.into_keys().map(Output::Disconnect));
         self.addresses.clear();
@@ -310,13 +304,18 @@ impl Peers {
         wanted.extend(self.config.list.iter().filter_map(|it| self.stand_in(it)));
         // Another node may list this one, so the local registrar always records this node's claims.
         wanted.insert(self.config.local);
-        let unwanted = self.links.keys().filter(|peer| !wanted.contains(peer));
+        let unwanted = self
+            .links
+            .by_peer
+            .keys()
+            .filter(|peer| !wanted.contains(peer));
         self.outputs
             .extend(unwanted.copied().map(Output::Disconnect));
-        self.links.retain(|peer, _| wanted.contains(peer));
+        self.links.by_peer.retain(|peer, _| wanted.contains(peer));
         for peer in wanted {
             let link = self
                 .links
+                .by_peer
                 .entry(peer)
                 .or_insert(RegistrarLink::Down(Down::new(now)));
             if let RegistrarLink::Down(down) = link
@@ -337,7 +336,7 @@ impl Peers {
         }
         self.ping_at = now + HEARTBEAT_INTERVAL;
         for peer in self.connected().collect::<Vec<_>>() {
-            let link = &self.links[&peer];
+            let link = &self.links.by_peer[&peer];
             if matches!(link, RegistrarLink::Up { last_contact, .. } if now.since(*last_contact) >= LINK_TIMEOUT)
             {
                 self.outputs.push_back(Output::Disconnect(peer));
@@ -428,7 +427,7 @@ impl Peers {
 
     /// Returns the [stand-in](Self::stand_in) of `entry` while its link is open.
     fn connected_stand_in(&self, entry: &ListEntry) -> Option<PeerId> {
-        let is_up = |peer: &PeerId| matches!(self.links.get(peer), Some(RegistrarLink::Up { .. }));
+        let is_up = |peer: &PeerId| self.connected().any(|it| it == *peer);
         self.stand_in(entry).filter(is_up)
     }
 
@@ -458,14 +457,6 @@ impl Peers {
         families.max_by_key(answers).unwrap_or_default()
     }
 
-    /// Returns for how long the link to `peer` has been down.
-    fn downtime(&self, now: Instant, peer: &PeerId) -> Duration {
-        match self.links.get(peer) {
-            Some(RegistrarLink::Down(down)) => now.since(down.since),
-            _ => Duration::ZERO,
-        }
-    }
-
     fn seats(&self, now: Instant, entry: &ListEntry) -> Vec<Seat> {
         let seat = |peer, downtime| Seat {
             peer,
@@ -480,7 +471,7 @@ impl Peers {
         }
         match (entry, self.family(entry)) {
             (ListEntry::Peer { id: peer, .. }, _) => {
-                vec![seat(Some(*peer), self.downtime(now, peer))]
+                vec![seat(Some(*peer), self.links.downtime(now, peer))]
             }
             (ListEntry::Names(hosts), family) if family.is_empty() => {
                 let lookup = self.lookups.get(hosts);
@@ -491,82 +482,72 @@ impl Peers {
         }
     }
 
-    /// Returns whether the node uses the fallback instead of its configured `list`.
-    ///
-    /// The only listed peer may be an ordinary node that has left permanently.
-    fn falls_back(&self, now: Instant, list: &BootstrapList) -> bool {
-        // A node that has just joined the network has an incomplete catalog, and may rank only
-        // itself. Its bootstrap peer may also have just started, so that the link is about to open.
-        let has_settled = self.joined_at.is_some_and(|joined_at| {
-            now.since(joined_at) >= FAILURE_TIMEOUT || mutant!(self.config, FallbackRightAfterJoin)
-        });
-        self.config.eligibility() == Some(Eligibility::Fallback)
-            && has_settled
-            && list.entries.iter().flatten().all(|seat| seat.has_failed)
+    fn surroundings(&self, now: Instant) -> Surroundings<'_> {
+        Surroundings {
+            now,
+            config: &self.config,
+            links: &self.links,
+            directory: &self.directory,
+        }
     }
 
-    /// Returns the nodes that can act as this node's bootstrap peers, highest rank first.
-    fn ranked(&self, is_fallback: bool) -> impl Iterator<Item = PeerId> {
-        // The nodes without a list rank first, regardless of their age. They create groups among
-        // themselves, so a quorum that omits them would be disjoint from theirs.
-        let skips_unlisted = is_fallback && mutant!(self.config, FallbackOmitsUnlisted);
-        let unlisted = self.ranking.unlisted.iter();
-        let unlisted = unlisted.filter(move |_| !skips_unlisted);
-        // The fallback ranks every eligible node, including those that have not fallen back yet.
-        // Otherwise, nodes that fall back simultaneously would each rank only themselves.
-        let skips_others = mutant!(self.config, FallbackOmitsEligible);
-        let eligible = self.ranking.fallback.iter();
-        let eligible = eligible
-            .filter(move |peer| is_fallback && (!skips_others || **peer == self.config.local));
-        unlisted.chain(eligible).copied()
-    }
-
-    /// Computes the list, and returns the registrars to which the node needs links.
-    fn update_list(&mut self, now: Instant) -> BTreeSet<PeerId> {
+    fn configured_list(&self, now: Instant) -> BootstrapList {
         let entries = self.config.list.iter().map(|entry| self.seats(now, entry));
         let mut list = BootstrapList {
             entries: entries.collect(),
             is_fallback: false,
         };
         list.deduplicate();
-        let mut wanted: BTreeSet<PeerId> = list.peers().collect();
-        list.is_fallback = self.falls_back(now, &list);
-        if list.entries.is_empty() || list.is_fallback {
-            list.entries.clear();
-            for peer in self.ranked(list.is_fallback) {
-                if list.entries.len() == RANKED_SEATS {
-                    break;
+        list
+    }
+
+    /// Returns the contact, if the configuration names nothing but its id. An address remains valid
+    /// when its node restarts, so such an entry is never replaced.
+    fn configured_contact(&self, now: Instant) -> Option<Contact> {
+        let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer { .. });
+        if self.config.expect.is_some() || !self.config.list.iter().all(has_id) {
+            return None;
+        }
+        Contact::of(&self.configured_list(now), self.surroundings(now))
+    }
+
+    /// Computes the list, and returns the registrars to which the node needs links.
+    fn update_list(&mut self, now: Instant) -> BTreeSet<PeerId> {
+        let source = std::mem::replace(&mut self.source, ListSource::Configuration);
+        let mut wanted = BTreeSet::new();
+        let around = self.surroundings(now);
+        match source {
+            ListSource::Configuration => {
+                if let Some(contact) = self.configured_contact(now) {
+                    self.source = ListSource::Contact(contact);
+                    return self.update_list(now);
                 }
-                wanted.insert(peer);
-                if self.downtime(now, &peer) < RANKED_TIMEOUT {
-                    list.entries.push(self.seats(
-                        now,
-                        &ListEntry::Peer {
-                            id: peer,
-                            has_name: false,
-                        },
-                    ));
+                self.list = self.configured_list(now);
+            }
+            ListSource::Contact(mut contact) => {
+                if let Some(seats) = contact.update(around) {
+                    self.use_seats(seats);
+                    return self.update_list(now);
                 }
+                // A contact that has left the catalog is no longer dialled.
+                wanted.extend(self.directory.get(&contact.peer).map(|_| contact.peer));
+                self.list.clone_from(&contact.list);
+                self.source = ListSource::Contact(contact);
+            }
+            ListSource::Seats(mut seats) => {
+                wanted = seats.update(around);
+                self.list = BootstrapList::of(seats.peers());
+                self.source = ListSource::Seats(seats);
             }
         }
-        let mut queue: VecDeque<PeerId> = list.peers().collect();
-        self.list = list;
-        self.listed.clear();
-        while let Some(peer) = queue.pop_front() {
-            if self.listed.len() < LINKS_MAX && self.listed.insert(peer) {
-                queue.extend(
-                    self.status(&peer)
-                        .into_iter()
-                        .flat_map(|it| it.list.peers()),
-                );
-            }
-        }
+        self.listed = self.links.listed_by(self.config.local, self.list.peers());
+        wanted.extend(self.list.peers());
         wanted.extend(&self.listed);
         wanted
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let links = self.links.values().map(|link| match link {
+        let links = self.links.by_peer.values().map(|link| match link {
             RegistrarLink::Down(down) => down.retry_at,
             RegistrarLink::Up { .. } => self.ping_at,
         });

@@ -14,7 +14,7 @@ use super::messages::{
 use super::proof::GENERATIONS_MAX;
 use super::table::{GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
-use crate::driver::Claim;
+use crate::driver::{Claim, Unconfirmed};
 use crate::entries::Deletions;
 
 /// The maximum number of groups in the table, and the maximum number of rows.
@@ -140,6 +140,11 @@ impl Registrar {
             .filter_map(|(group, entry)| Some((*group, entry.durable_name()?)))
     }
 
+    pub(super) fn silent_members(&self) -> BTreeSet<PeerId> {
+        let entries = self.contended.iter().filter_map(|it| self.table.get(it));
+        entries.flat_map(GroupRows::silent_members).collect()
+    }
+
     pub(super) fn has_remote_clients(&self) -> bool {
         self.sessions.keys().any(|peer| *peer != self.config.local)
     }
@@ -190,6 +195,14 @@ impl Registrar {
             ToRegistrar::Ping => self.send(peer, ToClient::Pong),
             ToRegistrar::Sync => self.send_table(now, peer),
             ToRegistrar::State(group, statement) => self.state(now, peer, group, *statement),
+            ToRegistrar::Voters(group, report) => {
+                // An imported row does not prove that this link belongs to a writer.
+                let is_writer = session.groups.get(&group).is_some_and(|it| it.is_writer);
+                if let Some(entry) = self.table.get_mut(&group).filter(|_| is_writer) {
+                    entry.report(peer, *report, &self.config);
+                    self.dirty.insert(group);
+                }
+            }
             ToRegistrar::Leave(group, sequence) => {
                 session.groups.remove(&group);
                 let entry = self.table.get_mut(&group);
@@ -255,8 +268,8 @@ impl Registrar {
     }
 
     /// Schedules a sweep for the earliest time at which a row can be removed because its node has
-    /// restarted under the same name. Prompt removal matters. If the row is still on disk when this
-    /// registrar restarts, it expires only after the full failure timeout.
+    /// restarted under the same name. Prompt removal matters, because the successor's row is the
+    /// only proof, and this registrar may lose it in a restart.
     fn sweep_soon(&mut self, last_contact: Instant) {
         self.sweep_at = self.sweep_at.min(last_contact + LINK_TIMEOUT);
     }
@@ -264,7 +277,7 @@ impl Registrar {
     /// Removes the rows of a run that has left the network.
     ///
     /// A node sends leave messages only to its current registrars. Without this method, a registrar
-    /// that has imported the rows in its first sync would retain them until they expire.
+    /// that has imported the rows in its first sync would retain them.
     pub(super) fn departed(&mut self, now: Instant, peer: PeerId, incarnation: Incarnation) {
         if self.departed.len() >= TABLE_MAX {
             self.departed.pop_first();
@@ -280,7 +293,7 @@ impl Registrar {
     }
 
     fn state(&mut self, now: Instant, peer: PeerId, group: GroupId, statement: Statement) {
-        let has_room = self.has_room(peer, group);
+        let has_room = self.has_room(now, peer, group);
         let Some(session) = self.sessions.get_mut(&peer) else {
             return;
         };
@@ -324,9 +337,9 @@ impl Registrar {
         let is_current =
             |it: Option<u64>| it == Some(version) || mutant!(self.config, VersionNotCompared);
         watch.is_accepted = attempt.is_some_and(|it| is_current(it.version))
-            && self.status.stage.serves(statement.storage)
+            && self.status.stage == RegistrarStage::Serving
             && entry
-                .obstacle(peer, statement.storage, &watch.deleted)
+                .obstacle(now, peer, statement.storage, &watch.deleted)
                 .is_none();
         let row = Row {
             incarnation: session.incarnation,
@@ -344,21 +357,35 @@ impl Registrar {
         self.insert(group, peer, slot, &statement.deleted);
     }
 
-    fn has_room(&mut self, peer: PeerId, group: GroupId) -> bool {
+    fn has_room(&mut self, now: Instant, peer: PeerId, group: GroupId) -> bool {
         let groups = self.sessions.get(&peer).map(|session| &session.groups);
         groups.is_some_and(|it| it.contains_key(&group))
             || (groups.is_some_and(|it| it.len() < GROUPS_PER_CLIENT_MAX)
-                && self.rows < TABLE_MAX
-                && self.make_room(group))
+                && self.make_room(now, group)
+                && (self.rows < TABLE_MAX || self.evict_unreachable(now, group)))
     }
 
-    /// Evicts a deleted group if the table is full.
-    fn make_room(&mut self, group: GroupId) -> bool {
+    /// Evicts a group if the table is full, preferably a deleted one.
+    fn make_room(&mut self, now: Instant, group: GroupId) -> bool {
         if self.table.len() < TABLE_MAX || self.table.contains_key(&group) {
             return true;
         }
         self.evict_deleted(|_| 1);
-        self.table.len() < TABLE_MAX
+        self.table.len() < TABLE_MAX || self.evict_unreachable(now, group)
+    }
+
+    /// Evicts the in-memory group that has been unreachable longest, other than `requested`. Returns
+    /// whether there was one.
+    fn evict_unreachable(&mut self, now: Instant, requested: GroupId) -> bool {
+        let others = self.table.iter().filter(|(group, _)| **group != requested);
+        let silences = others.filter_map(|(group, it)| Some((it.unreachable_for(now)?, *group)));
+        let Some((_, group)) = silences.max() else {
+            return false;
+        };
+        let rows = self.table.remove(&group).map_or(0, |it| it.slots.len());
+        self.rows = self.rows.saturating_sub(rows);
+        self.dirty.insert(group);
+        true
     }
 
     /// Evicts the groups that were deleted first. `count` receives the number of deleted groups,
@@ -436,7 +463,7 @@ impl Registrar {
     /// Adds rows from the disk or from another registrar, unless newer ones are known.
     pub(super) fn import(&mut self, now: Instant, groups: Vec<(GroupId, Export)>) {
         for (group, export) in groups {
-            if !self.make_room(group) {
+            if !self.make_room(now, group) {
                 continue;
             }
             self.counter += 1;
@@ -536,7 +563,7 @@ impl Registrar {
             let mut entry = self.table.remove(&group).unwrap_or_default();
             entry.expire(now, &self.config);
             self.store(group, &entry);
-            self.send_views(group, &entry);
+            self.send_views(now, group, &entry);
             if !entry.is_empty() {
                 self.table.insert(group, entry);
             }
@@ -592,7 +619,7 @@ impl Registrar {
         }
     }
 
-    fn send_views(&mut self, group: GroupId, entry: &GroupRows) {
+    fn send_views(&mut self, now: Instant, group: GroupId, entry: &GroupRows) {
         self.contended.remove(&group);
         for (peer, slot) in &entry.slots {
             let session = self.sessions.get_mut(peer);
@@ -604,19 +631,22 @@ impl Registrar {
                 tombstones: entry.tombstones.clone(),
                 ..View::default()
             };
-            let is_serving = self.status.stage.serves(slot.row.storage);
+            let is_serving = self.status.stage == RegistrarStage::Serving;
             match &slot.row.claim {
                 Claim::Candidate => {
                     self.contended.insert(group);
-                    view.obstacle = entry.obstacle(*peer, slot.row.storage, &watch.deleted);
+                    view.obstacle = entry.obstacle(now, *peer, slot.row.storage, &watch.deleted);
                     let is_free = is_serving && view.obstacle.is_none();
                     view.version = is_free.then_some(entry.version.max(self.synced_at));
                     view.is_accepted = watch.is_accepted;
                 }
                 Claim::Member(own) if own.unconfirmed.is_some() => {
                     self.contended.insert(group);
-                    view.obstacle = entry.rivals(own, slot.row.storage, &watch.deleted);
+                    view.obstacle = entry.rivals(now, own, slot.row.storage, &watch.deleted);
                     view.is_accepted = is_serving && view.obstacle.is_none();
+                    if view.is_accepted && own.unconfirmed == Some(Unconfirmed::Created) {
+                        view.obstacle = entry.connected_candidate().map(Obstacle::Attempt);
+                    }
                 }
                 _ => {}
             }
@@ -643,130 +673,4 @@ impl Registrar {
 }
 
 #[cfg(test)]
-mod tests {
-    use smalti_base::id::SecretKey;
-
-    use super::*;
-    use crate::creation::Prover;
-    use crate::creation::proof::Tombstones;
-    use crate::ids::Generation;
-    use crate::keys::{GroupKey, WriteAccess};
-
-    const CLIENT: PeerId = PeerId::from_bytes([2; 32]);
-    const RUN: Incarnation = Incarnation::from_bytes([0; 16]);
-
-    fn start(stored: StoredTable) -> Registrar {
-        let config = Config {
-            has_disk: true,
-            ..Config::new(PeerId::from_bytes([1; 32]), RUN)
-        };
-        Registrar::new(Instant::ZERO, config, stored)
-    }
-
-    #[test]
-    fn only_a_credential_for_the_sender_its_run_and_the_group_proves_a_writer() {
-        let node = SecretKey::from_bytes([3; 32]);
-        let access = WriteAccess::Writer(crate::keys::WriteKey::from_bytes([4; 32]));
-        let key = GroupKey::from_bytes([1; 32]);
-        let group = key.group_id(access.verifier().as_ref());
-        let writer = Prover::new(&key, &access, node.clone());
-        let reader = Prover::new(&key, &WriteAccess::Open, node.clone());
-        let of_other_group = Prover::new(&GroupKey::from_bytes([2; 32]), &access, node);
-        let registrar = PeerId::from_bytes([1; 32]);
-        let third = PeerId::from_bytes([5; 32]);
-        let earlier_run = Incarnation::from_bytes([1; 16]);
-        for (attack, credential) in [
-            ("none", writer.credential(CLIENT, RUN)),
-            ("returned", writer.credential(registrar, RUN)),
-            ("forwarded", writer.credential(third, RUN)),
-            ("replayed", writer.credential(CLIENT, earlier_run)),
-            ("without the write key", reader.credential(CLIENT, RUN)),
-            ("of another group", of_other_group.credential(CLIENT, RUN)),
-            ("of a tombstone", writer.tombstone(Deletions::NONE).proof),
-        ] {
-            let statement = Statement {
-                sequence: 1,
-                name: "group".into(),
-                storage: crate::config::Storage::Durable,
-                claim: Claim::None,
-                attempt: None,
-                credential,
-                deleted: Deletions::NONE,
-                tombstones: Tombstones::default(),
-            };
-            let mut registrar = start(StoredTable::default());
-            registrar.open(
-                Instant::ZERO,
-                CLIENT,
-                RUN,
-                None,
-                Duration::ZERO,
-                Memberships::default(),
-            );
-            registrar.state(Instant::ZERO, CLIENT, group, statement);
-            let is_writer = registrar.sessions[&CLIENT].groups[&group].is_writer;
-            assert_eq!(is_writer, attack == "none", "{attack}");
-        }
-    }
-
-    /// Deletes the groups with these numbers. Returns their ids, and the table after a sweep.
-    fn delete(
-        mut registrar: Registrar,
-        numbers: std::ops::Range<usize>,
-    ) -> (Vec<GroupId>, StoredTable) {
-        let author = SecretKey::from_bytes([3; 32]);
-        let deletions = Deletions::NONE.with(0, Generation(Digest::from_bytes([4; 32])));
-        let delete_one = |number: usize| {
-            let key = GroupKey::from_bytes(*Digest::of("key", &[&number.to_le_bytes()]).as_bytes());
-            let group = key.group_id(None);
-            let mut tombstones = Tombstones::default();
-            let prover = Prover::new(&key, &WriteAccess::Open, author.clone());
-            assert!(tombstones.insert(group, &prover.tombstone(deletions)));
-            let statement = Statement {
-                sequence: 1,
-                name: "group".into(),
-                storage: crate::config::Storage::Durable,
-                claim: Claim::None,
-                attempt: None,
-                credential: prover.credential(CLIENT, RUN),
-                deleted: deletions,
-                tombstones,
-            };
-            if registrar.sessions.is_empty() || number.is_multiple_of(GROUPS_PER_CLIENT_MAX) {
-                registrar.open(
-                    Instant::ZERO,
-                    CLIENT,
-                    RUN,
-                    None,
-                    Duration::ZERO,
-                    Memberships::default(),
-                );
-            }
-            registrar.state(Instant::ZERO, CLIENT, group, statement);
-            group
-        };
-        let groups = numbers.map(delete_one).collect();
-        // The first sweep removes the rows of the client, and the second one evicts groups.
-        for now in [1, 2].map(|sweep| Instant::ZERO + sweep * FAILURE_TIMEOUT) {
-            registrar.outputs.clear();
-            registrar.tick(now);
-            registrar.flush(now);
-            registrar.saved();
-        }
-        let Some(Output::Save(stored)) = registrar.outputs.pop_back() else {
-            panic!("the sweep has evicted no group");
-        };
-        assert_eq!(registrar.table.len(), stored.groups.len());
-        (groups, stored)
-    }
-
-    #[test]
-    #[ignore = "slow; runs in the long tier"]
-    fn only_the_latest_deletions_are_retained_even_across_a_restart() {
-        let (mut groups, stored) = delete(start(StoredTable::default()), 0..DELETED_MAX + 5);
-        let (later, stored) = delete(start(stored), DELETED_MAX + 5..DELETED_MAX + 10);
-        groups.extend(later);
-        let retained = Vec::from_iter(stored.groups.iter().map(|(group, _)| *group));
-        assert_eq!(retained, groups[10..]);
-    }
-}
+mod tests;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{Digest, PeerId};
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::io::Config;
-use super::messages::{DurableRegistration, Export, NAMED_MAX, Obstacle, Row};
+use super::messages::{DurableRegistration, Export, NAMED_MAX, Obstacle, Row, VoterReport};
 use super::proof::Tombstones;
 use super::{FAILURE_TIMEOUT, LINK_TIMEOUT};
 use crate::config::Storage;
@@ -44,6 +44,22 @@ pub(super) struct TrackedRow {
     pub(super) started: Option<Moment>,
 }
 
+impl TrackedRow {
+    /// Returns the time since the node's last message, which is zero while its session is open.
+    fn silence(&self, now: Instant) -> Duration {
+        self.last_contact.map_or(Duration::ZERO, |it| it.age(now))
+    }
+}
+
+/// The period in which the node of a row has certainly run, as ages of its ends.
+#[derive(Clone, Copy)]
+struct NamedRun {
+    peer: PeerId,
+    name: Digest,
+    uptime: Duration,
+    silence: Duration,
+}
+
 /// The maximum number of characters of a group's name that a registrar stores.
 const NAME_LEN_MAX: usize = 100;
 
@@ -53,6 +69,8 @@ pub(super) struct GroupRows {
     pub(super) slots: BTreeMap<PeerId, TrackedRow>,
     pub(super) tombstones: Tombstones,
     record: Option<DurableRegistration>,
+    /// The latest report of a leader. It is not stored, because the leader repeats it on each link.
+    report: Option<VoterReport>,
     /// The first name that a writer has stated.
     name: String,
     /// The value of the registrar's counter when the group last gained a blocking row.
@@ -118,33 +136,63 @@ impl GroupRows {
         }
     }
 
-    /// Removes the rows of nodes that have failed or have a successor with the same name.
+    /// Records the voters that `leader` reports.
+    pub(super) fn report(&mut self, leader: PeerId, report: VoterReport, config: &Config) {
+        let Some(Claim::Member(own)) = self.slots.get(&leader).map(|it| &it.row.claim) else {
+            return;
+        };
+        // Safety: an unconfirmed generation would otherwise end the rows of the rivals that block it.
+        let is_confirmed = own.unconfirmed.is_none() || mutant!(config, UnconfirmedReportsVoters);
+        // Safety: a deposed leader does not know the voters that its successor has added.
+        let is_outdated = self.report.as_ref().is_some_and(|latest| {
+            latest.generation == report.generation && latest.term > report.term
+        }) && !mutant!(config, DeposedLeaderReportsVoters);
+        if own.generation == report.generation && is_confirmed && !is_outdated {
+            self.report = Some(report);
+        }
+    }
+
+    /// Returns for how long all nodes of an in-memory group have been silent, if that is at least
+    /// the failure timeout.
+    pub(super) fn unreachable_for(&self, now: Instant) -> Option<Duration> {
+        let silence = self.slots.values().map(|it| it.silence(now)).min();
+        silence.filter(|it| *it >= FAILURE_TIMEOUT && self.record.is_none())
+    }
+
+    /// Removes the rows of nodes that have a successor with the same name, and those of silent
+    /// nodes that cannot be voters of an in-memory group.
     pub(super) fn expire(&mut self, now: Instant, config: &Config) {
+        if self.members(&Deletions::NONE).next().is_none() {
+            self.report = None;
+        }
         if self.slots.values().all(|slot| slot.last_contact.is_none()) {
             return;
         }
-        let names = self
-            .slots
-            .iter()
-            .filter_map(|(peer, slot)| Some((*peer, slot.row.name?, slot.started?.age(now))));
-        let names: Vec<_> = names.collect();
+        let runs = self.slots.iter().filter_map(|(peer, slot)| {
+            Some(NamedRun {
+                peer: *peer,
+                name: slot.row.name?,
+                uptime: slot.started?.age(now),
+                silence: slot.silence(now),
+            })
+        });
+        let runs = Vec::from_iter(runs);
+        let report = self.report.as_ref();
         self.slots.retain(|peer, slot| {
-            let Some(silence) = slot.last_contact.map(|last_contact| last_contact.age(now)) else {
+            if slot.last_contact.is_none() {
                 return true;
-            };
-            let namesakes = names.iter();
-            let namesakes = namesakes.filter(|it| it.0 != *peer && Some(it.1) == slot.row.name);
-            let Some(longest_uptime) = namesakes.map(|it| it.2).max() else {
-                return silence < FAILURE_TIMEOUT;
-            };
-            // If the two processes have held the name at the same time, neither is a restart of the
-            // other. They may, for example, run on two machines with the same host name.
-            if longest_uptime >= silence && !mutant!(config, SuccessorUptimeNotChecked) {
-                slot.row.name = None;
-                return silence < FAILURE_TIMEOUT;
             }
+            let silence = slot.silence(now);
             // A node that is still alive reconnects within the link timeout.
-            silence < LINK_TIMEOUT
+            if has_successor(now, *peer, slot, &runs, config) {
+                return silence < LINK_TIMEOUT;
+            }
+            // Safety: a silent voter may be partitioned, and still serve its group.
+            let may_vote = slot.row.storage == Storage::InMemory
+                && matches!(slot.row.claim, Claim::Member(_))
+                && report.is_none_or(|it| it.voters.contains(peer))
+                && !mutant!(config, VoterRegistrationExpires);
+            may_vote || silence < FAILURE_TIMEOUT
         });
         // Safety: a durable registration never expires. A group whose members are down would
         // otherwise be created again, empty.
@@ -155,12 +203,29 @@ impl GroupRows {
         }
     }
 
-    fn members(&self, deleted: &Deletions) -> impl Iterator<Item = (PeerId, &Registration)> {
+    fn members(&self, deleted: &Deletions) -> impl Iterator<Item = RegisteredMember<'_>> {
         let members = self.slots.iter();
         members.filter_map(|(peer, slot)| match &slot.row.claim {
-            Claim::Member(it) if !deleted.contains(&it.generation) => Some((*peer, it)),
+            Claim::Member(it) if !deleted.contains(&it.generation) => Some(RegisteredMember {
+                peer: *peer,
+                registration: it,
+                slot,
+            }),
             _ => None,
         })
+    }
+
+    /// Returns the registered members that are not connected.
+    pub(super) fn silent_members(&self) -> impl Iterator<Item = PeerId> {
+        let members = self.members(&Deletions::NONE);
+        members.filter_map(|it| it.slot.last_contact.map(|_| it.peer))
+    }
+
+    /// Returns a connected node that waits to join or create the group.
+    pub(super) fn connected_candidate(&self) -> Option<PeerId> {
+        let waits = |it: &TrackedRow| it.row.claim == Claim::Candidate && it.last_contact.is_none();
+        let mut slots = self.slots.iter();
+        slots.find_map(|(peer, slot)| waits(slot).then_some(*peer))
     }
 
     /// Returns the durable registration, if it concerns a new group with this storage.
@@ -175,6 +240,7 @@ impl GroupRows {
     /// lack the group's tickets, in which case the members keep their data.
     pub(super) fn obstacle(
         &self,
+        now: Instant,
         client: PeerId,
         storage: Storage,
         deleted: &Deletions,
@@ -182,7 +248,7 @@ impl GroupRows {
         let record = self
             .record_for(storage)
             .filter(|it| !deleted.contains(&it.generation));
-        registered(record, self.members(deleted)).or_else(|| {
+        registered(now, record, self.members(deleted)).or_else(|| {
             let mut others = self.slots.iter().filter(|(peer, _)| **peer != client);
             let attempt = others.find(|(_, slot)| slot.row.is_attempt);
             attempt.map(|(peer, _)| Obstacle::Attempt(*peer))
@@ -192,6 +258,7 @@ impl GroupRows {
     /// Returns the generations that prevent the confirmation of `own`.
     pub(super) fn rivals(
         &self,
+        now: Instant,
         own: &Registration,
         storage: Storage,
         deleted: &Deletions,
@@ -205,14 +272,15 @@ impl GroupRows {
         // A recovered generation holds data, so its only rivals are other recoveries of the same
         // data.
         let is_created = own.unconfirmed == Some(Unconfirmed::Created);
-        let members = self.members(deleted).filter(|(_, other)| {
+        let members = self.members(deleted).filter(|member| {
+            let other = member.registration;
             let is_sibling = other.replaces.iter().any(|it| own.replaces.contains(it));
             is_rival(other.generation, other.epoch) && (is_created || is_sibling)
         });
         let record = self
             .record_for(storage)
             .filter(|it| is_created && is_rival(it.generation, it.epoch));
-        registered(record, members)
+        registered(now, record, members)
     }
 
     /// Returns the blocking rows. `silence` returns the time since the last message from a slot's
@@ -238,21 +306,73 @@ impl GroupRows {
     }
 }
 
+/// Returns whether a later process has the name of the silent node of `slot`. Erases the name if
+/// another process has held it at the same time.
+fn has_successor(
+    now: Instant,
+    peer: PeerId,
+    slot: &mut TrackedRow,
+    runs: &[NamedRun],
+    config: &Config,
+) -> bool {
+    let name = slot.row.name;
+    let silence = slot.silence(now);
+    let mut namesakes = runs
+        .iter()
+        .filter(|it| it.peer != peer && Some(it.name) == name);
+    // The times of an imported row are unreliable, because a stored row does not record them. Its
+    // successor may have started before this registrar.
+    let Some(uptime) = slot.started.map(|it| it.age(now)) else {
+        return namesakes.any(|it| it.silence < silence);
+    };
+    // Safety: two processes that have run at the same time only share a name, for example on two
+    // machines with the same host name. The margin covers a last message that was handled late.
+    let overlap = |it: &NamedRun| {
+        uptime
+            .min(it.uptime)
+            .saturating_sub(silence.max(it.silence))
+    };
+    if namesakes.clone().any(|it| overlap(it) >= LINK_TIMEOUT)
+        && !mutant!(config, SuccessorUptimeNotChecked)
+    {
+        slot.row.name = None;
+        return false;
+    }
+    // A predecessor may still have a row if the node has restarted twice.
+    namesakes.any(|it| it.uptime < uptime)
+}
+
+/// A row that registers a generation.
+struct RegisteredMember<'a> {
+    peer: PeerId,
+    registration: &'a Registration,
+    slot: &'a TrackedRow,
+}
+
 fn registered<'a>(
+    now: Instant,
     record: Option<DurableRegistration>,
-    members: impl Iterator<Item = (PeerId, &'a Registration)>,
+    members: impl Iterator<Item = RegisteredMember<'a>>,
 ) -> Option<Obstacle> {
     let mut epoch = record.map_or(0, |it| it.epoch);
-    let mut named = Vec::new();
-    for (peer, registration) in members {
-        epoch = epoch.max(registration.epoch);
+    let (mut recent, mut silent) = (Vec::new(), Vec::new());
+    for member in members {
+        epoch = epoch.max(member.registration.epoch);
+        let is_recent = member.slot.silence(now) < FAILURE_TIMEOUT;
+        let named = if is_recent { &mut recent } else { &mut silent };
         if named.len() < NAMED_MAX {
-            named.push(peer);
+            named.push(member.peer);
         }
     }
-    (record.is_some() || !named.is_empty()).then_some(Obstacle::Registered {
-        is_durable: record.is_some(),
+    if record.is_some() || !recent.is_empty() {
+        return Some(Obstacle::Registered {
+            is_durable: record.is_some(),
+            epoch,
+            members: recent,
+        });
+    }
+    (!silent.is_empty()).then_some(Obstacle::Silent {
         epoch,
-        members: named,
+        voters: silent,
     })
 }

@@ -64,7 +64,12 @@ pub struct CreationNode {
     pub registration: Option<Registration>,
     /// The durable table, with which the node restarts.
     pub stored: StoredTable,
+    /// The start time in the node's catalog entry.
+    pub started: u64,
     saving: Option<StoredTable>,
+    is_ranked: bool,
+    /// The nodes in the catalog of this one.
+    known: BTreeSet<usize>,
 }
 
 /// The [`Adapter`] for [`Bootstrap`]. Its packets are the inputs of their receivers.
@@ -102,6 +107,7 @@ impl CreationCluster {
                 storage: Storage::InMemory,
                 join_only: false,
                 needs_ticket: false,
+                recover_after: None,
             },
             dns: Vec::new(),
             is_disk_stalled: false,
@@ -110,7 +116,10 @@ impl CreationCluster {
             waiting: None,
             registration: None,
             stored: StoredTable::default(),
+            started: 0,
             saving: None,
+            is_ranked: false,
+            known: BTreeSet::new(),
         };
         Self {
             nodes: (0..count).map(node).collect(),
@@ -149,8 +158,16 @@ impl CreationCluster {
         self.nodes[node].config.local
     }
 
-    /// Starts or restarts nodes. A node without a disk gets a new key.
+    /// Starts or restarts nodes, which find no other node. A node without a disk gets a new key.
     pub fn start(&mut self, nodes: &[usize]) {
+        self.start_searching(nodes);
+        for &node in nodes {
+            self.queue(node, Input::Searched);
+        }
+    }
+
+    /// Starts or restarts nodes that search for others until they receive [`Input::Searched`].
+    pub fn start_searching(&mut self, nodes: &[usize]) {
         for &index in nodes {
             self.crash(index);
             self.starts += 1;
@@ -162,33 +179,49 @@ impl CreationCluster {
             node.config.local = PeerId::from_bytes(key);
             node.config.incarnation =
                 Incarnation::from_bytes(u128::from(self.starts).to_le_bytes());
+            node.started = self.starts;
+            node.is_ranked = node.config.list.is_empty() && !node.config.is_short_lived;
+            node.known.clear();
             let config = node.config.clone();
             let rng = ChaCha8Rng::seed_from_u64(self.starts);
             let machine = Bootstrap::new(self.network.now, config, node.stored.clone(), rng);
             self.machines.insert(index, machine);
-            self.rank(index, &[index]);
+            self.learn(index, &[index]);
         }
     }
 
-    /// Reports to `node` that its catalog contains the `known` nodes, oldest first.
-    pub fn rank(&mut self, node: usize, known: &[usize]) {
-        let with = |eligibility| {
-            let configs = known.iter().map(|index| &self.nodes[*index].config);
-            let configs = configs.filter(|config| config.eligibility() == Some(eligibility));
-            configs.map(|config| config.local).collect()
-        };
-        let ranking = Ranking {
-            unlisted: with(Eligibility::Unlisted),
-            fallback: with(Eligibility::Fallback),
-        };
-        self.queue(node, Input::Ranking(ranking));
+    /// Adds the current entries of the `known` nodes to the catalog of `node`.
+    pub fn learn(&mut self, node: usize, known: &[usize]) {
+        self.nodes[node].known.extend(known);
+        let changes = known.iter().map(|index| {
+            let other = &self.nodes[*index];
+            let entry = CatalogNode {
+                started: other.started,
+                name: other.config.name.clone(),
+                is_ranked: other.is_ranked,
+                has_fresh_key: !other.config.has_disk,
+            };
+            (other.config.local, Some(entry))
+        });
+        self.queue(node, Input::Catalog(changes.collect()));
     }
 
-    /// Joins `nodes`, oldest first, into a network in which each node knows all others.
+    /// Joins `nodes` into a network in which each node knows all others.
     pub fn join_network(&mut self, nodes: &[usize]) {
         for &node in nodes {
-            self.queue(node, Input::CatalogSynced);
-            self.rank(node, nodes);
+            self.learn(node, nodes);
+        }
+    }
+
+    /// Stops a node, and announces its departure to all others.
+    pub fn depart(&mut self, index: usize) {
+        self.crash(index);
+        let Config {
+            local, incarnation, ..
+        } = self.nodes[index].config;
+        for node in self.running() {
+            self.queue(node, Input::Catalog(vec![(local, None)]));
+            self.queue(node, Input::Departed(local, incarnation));
         }
     }
 
@@ -391,6 +424,14 @@ impl Adapter<Bootstrap, Input> for CreationCluster {
 
     fn output(&mut self, node: usize, output: Output) {
         match output {
+            Output::Rank => {
+                self.nodes[node].is_ranked = true;
+                for other in self.running() {
+                    if self.nodes[other].known.contains(&node) {
+                        self.learn(other, &[node]);
+                    }
+                }
+            }
             Output::Resolve(hosts) => {
                 let found = self.nodes[node].dns.iter().copied().map(address).collect();
                 self.queue(node, Input::Resolved(hosts, found));

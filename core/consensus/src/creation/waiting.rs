@@ -20,8 +20,8 @@ pub enum Waiting {
     /// The node has no bootstrap list and is searching for other nodes, for 2 s with mDNS or 16 s
     /// with the DHT.
     Searching,
-    /// No quorum of the bootstrap list is reachable. Holds up to eight of the unreachable
-    /// addresses, names or ids.
+    /// No quorum of the bootstrap list is reachable, or of the oldest nodes if the node has no
+    /// list. Holds up to eight of the unreachable addresses, names or ids.
     Unreachable(
         #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")] Arc<[DisplayText]>,
     ),
@@ -42,9 +42,10 @@ pub enum Waiting {
     Attempt(PeerId),
     /// The group is registered, but none of its members is reachable.
     Members {
-        /// Whether the group is durable. An in-memory registration expires after 60 s.
+        /// Whether the group is durable.
         is_durable: bool,
-        /// Some of the members that were recently alive.
+        /// Up to eight of the members that a bootstrap peer has heard in the last 60 s. The group
+        /// cannot be created again while there are any.
         #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")]
         members: Arc<[PeerId]>,
     },
@@ -62,7 +63,32 @@ pub enum Waiting {
     TableFull(PeerId),
     /// This member has an option that is incompatible with this node's.
     Incompatible(PeerId, Difference),
+    /// An in-memory group is registered, and its voters have been silent for at least 60 s. They
+    /// may be partitioned, so the wait lasts until they return, restart under their names, or an
+    /// operator or `recover_after` creates the group. Holds up to eight of them.
+    MissingVoters(
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")] Arc<[PeerId]>,
+    ),
 }
+
+impl Waiting {
+    /// Returns whether the reason names a node that was recently alive, and has or creates the
+    /// group. A forced creation would then split the group.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_live_node(&self) -> bool {
+        match self {
+            Self::Members { members, .. } | Self::CompetingGeneration(members) => {
+                !members.is_empty()
+            }
+            Self::Attempt(_) | Self::Incompatible(..) => true,
+            _ => false,
+        }
+    }
+}
+
+/// The ways to end a wait for nodes that will not return.
+const GIVE_UP: &str = "run `smalti group create`, or set recover_after for an in-memory group";
 
 impl fmt::Display for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,8 +98,8 @@ impl fmt::Display for Waiting {
             Self::Searching => f.write_str("searching for other nodes"),
             Self::Unreachable(peers) => write!(
                 f,
-                "no quorum of the bootstrap peers is reachable{}; start them, check their \
-                 addresses and the network secret, or run `smalti group create`",
+                "no quorum of the bootstrap peers is reachable{}; start them, and check their \
+                 addresses and the network secret; if they will not return, {GIVE_UP}",
                 list(peers)
             ),
             Self::Expected(count) => write!(
@@ -84,7 +110,8 @@ impl fmt::Display for Waiting {
             Self::FirstSync { peer, unreachable } => write!(
                 f,
                 "bootstrap peer {} has no stored state and cannot reach all other bootstrap \
-                 peers{}; start them, correct the bootstrap list, or run `smalti group create`",
+                 peers{}; start them or correct the bootstrap list; if they will not return, \
+                 {GIVE_UP}",
                 peer.short(),
                 list(unreachable)
             ),
@@ -100,9 +127,15 @@ impl fmt::Display for Waiting {
                 members,
             } => write!(
                 f,
-                "the group exists, but no member is reachable{}; the group is created again 60 s \
-                 after its last member has failed",
+                "the group exists, but no member is reachable{}; restart or reconnect the members; \
+                 if they will not return, wait until they have been silent for 60 s and {GIVE_UP}",
                 ids(members)
+            ),
+            Self::MissingVoters(voters) => write!(
+                f,
+                "the group exists, but its voters have been silent for over 60 s{}; reconnect them, \
+                 or restart them under their names; if they will not return, {GIVE_UP}",
+                ids(voters)
             ),
             Self::Members { members, .. } => write!(
                 f,

@@ -381,6 +381,7 @@ impl JoinOptions {
             storage: self.config.storage,
             join_only: self.join_only,
             needs_ticket: registration.gate.is_some(),
+            recover_after: self.config.recover_after,
         };
         let gate = registration.gate.clone();
         let worker = registration.events.clone();

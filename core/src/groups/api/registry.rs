@@ -271,11 +271,12 @@ impl Groups {
         let status = self.status_of(group).ok_or(OperationRefused::NotAMember)?;
         match status.waiting {
             _ if status.flags.is_passive => Err(OperationRefused::Passive),
-            _ if status.generation.is_some() => Err(OperationRefused::Exists),
-            Some(Waiting::Members { members, .. }) if !members.is_empty() => {
+            // The node may have a generation that it cannot confirm without the operator.
+            None | Some(Waiting::Restore) if status.generation.is_some() => {
                 Err(OperationRefused::Exists)
             }
-            Some(Waiting::Incompatible(..) | Waiting::Attempt(_)) => Err(OperationRefused::Exists),
+            _ if status.generation.is_some() && is_restore => Err(OperationRefused::Exists),
+            Some(waiting) if waiting.names_live_node() => Err(OperationRefused::Exists),
             None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
             Some(_) => {
                 self.0

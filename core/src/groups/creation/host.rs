@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::links::{
     self, LinkRole, RegistrationLink, RegistrationLinkId, RegistrationMessage, Registrations,
 };
-use super::{Creation, OutputSink, deletions, file, ranking};
+use super::{CatalogMark, Creation, OutputSink, catalog, deletions, file};
 use crate::connections::Connections;
 use crate::connections::link::{Link, Protocol};
 use crate::discovery::Discovery;
@@ -187,7 +187,7 @@ impl CreationHost {
                     // them. Dial each resolved node here. Otherwise, the nodes could form separate
                     // networks that never discover each other.
                     if is_resolved {
-                        ranking::dial_if_unknown(&discovery, peer).await;
+                        catalog::dial_if_unknown(&discovery, peer).await;
                     }
                 }
                 Err(error) => tracing::debug!(%at, %error, "bootstrap peer unreachable"),
@@ -297,6 +297,7 @@ impl driver::MachineHost for CreationHost {
 
     fn carry_out(&mut self, output: Output) {
         match output {
+            Output::Rank => CatalogMark::Ranked.set(&self.discovery),
             Output::Resolve(hosts) => {
                 let connections = self.connections.clone();
                 let creation = self.creation.clone();

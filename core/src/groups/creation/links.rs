@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
-use smalti_base::wire::Alpn;
+use smalti_base::wire::{Alpn, WireVersion};
 use smalti_consensus::creation::{RegistrarReply, RegistrarRequest};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -29,6 +29,13 @@ impl Protocol for Registrations {
     const ACCESS: Access = Access::GroupKeys;
     const MESSAGE_LEN_MAX: usize = 256 << 10;
     type Message = RegistrationMessage;
+
+    fn since(message: &RegistrationMessage) -> WireVersion {
+        match message {
+            RegistrationMessage::Request(request) => request.since(),
+            RegistrationMessage::Reply(reply) => reply.since(),
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -104,7 +111,14 @@ async fn send(
 ) -> Result<(), LinkError> {
     let mut batch = Vec::new();
     while queued.recv_many(&mut batch, UNHANDLED_MAX).await > 0 {
-        for message in batch.drain(..) {
+        for mut message in batch.drain(..) {
+            if !sender.supports(&message) {
+                match &mut message {
+                    // An older registrar has no use for a report of the voters.
+                    RegistrationMessage::Request(_) => continue,
+                    RegistrationMessage::Reply(reply) => reply.downgrade(),
+                }
+            }
             sender.queue(&message)?;
         }
         sender.flush().await?;

@@ -6,13 +6,13 @@
 //! | `links` | the tasks that move messages between a link and the state machine |
 //! | `deletions` | checks the tickets of nodes that report a deletion |
 //! | `file` | the registration table in the data directory |
-//! | `ranking` | ranks the nodes that act as bootstrap peers if a list is empty or has failed |
+//! | `catalog` | reports the catalog to the state machine, and searches for nodes |
 
+mod catalog;
 mod deletions;
 mod file;
 mod host;
 mod links;
-mod ranking;
 
 use std::sync::{Arc, Mutex};
 
@@ -27,6 +27,7 @@ use smalti_consensus::creation::{
 use smalti_discovery::BootstrapPeer;
 use tokio::sync::mpsc;
 
+use self::catalog::CatalogMark;
 pub(crate) use self::file::read as read_registrations;
 pub(crate) use self::host::DurableGroups;
 use self::host::{CreationHost, Event};
@@ -59,6 +60,10 @@ pub(crate) struct Setup {
     /// Whether a member of an existing group can have this node on its bootstrap list.
     pub(crate) may_have_been_listed: bool,
     pub(crate) is_loopback: bool,
+    /// Whether the node has another key at each start.
+    pub(crate) is_key_fresh: bool,
+    /// See [`Config::is_short_lived`].
+    pub(crate) is_short_lived: bool,
     pub(crate) listener: Listener<Registrations>,
     /// The search for nodes with mDNS or the DHT.
     pub(crate) local_discovery: Option<Box<dyn LocalDiscovery>>,
@@ -106,9 +111,12 @@ impl Creation {
             cold_wait: setup.cold_wait(COLD_WAIT),
             cold_wait_by_name: setup.cold_wait(COLD_WAIT_BY_NAME),
             has_disk: setup.disk.is_some(),
+            is_short_lived: setup.is_short_lived,
             ..Config::new(discovery.local_id(), connections.incarnation())
         };
-        let eligibility = config.eligibility();
+        if setup.is_key_fresh {
+            CatalogMark::FreshKey.set(discovery);
+        }
         let runtime = tasks.runtime();
         let rng = ChaCha8Rng::from_seed(runtime.seed("group creation"));
         let machine = Bootstrap::new(runtime.now(), config, setup.stored, rng);
@@ -117,13 +125,7 @@ impl Creation {
             events,
             unreachable: Unreachable::default(),
         };
-        ranking::start(
-            tasks,
-            discovery,
-            setup.local_discovery,
-            eligibility,
-            creation.clone(),
-        );
+        catalog::start(tasks, discovery, setup.local_discovery, &creation);
         tasks.spawn(
             "accept registrations",
             links::accept(setup.listener, creation.clone()),

@@ -13,6 +13,7 @@ mod shutdown;
 pub(super) mod storage;
 pub(super) mod transfers;
 mod undecodable;
+mod voters;
 pub(super) mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +29,7 @@ use smalti_consensus as consensus;
 use smalti_consensus;
 use smalti_consensus::application::{ReplicatedState as _, VersionLimit};
 use smalti_consensus::clients::{ClientId, GatewayMessage};
-use smalti_consensus::creation::{GroupInput, GroupOutput};
+use smalti_consensus::creation::{GroupInput, GroupOutput, VoterReport};
 use smalti_consensus::driver::{Claim, Input, Outcome, Output, ReadId, Rejection, WriteId};
 use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::ids::{Index, Version};
@@ -150,6 +151,7 @@ pub(super) struct GroupWorker {
     /// The queue of each client whose gateway is this member.
     clients: BTreeMap<ClientId, mpsc::UnboundedSender<GatewayMessage>>,
     wait: WaitTracker,
+    reported_voters: Option<VoterReport>,
     published: GroupStatus,
     leader: ElectionTimer,
     log: GroupLog,
@@ -198,6 +200,7 @@ impl GroupWorker {
             bonded: BTreeSet::new(),
             clients: BTreeMap::new(),
             wait: WaitTracker::default(),
+            reported_voters: None,
             published: GroupStatus::new(),
             leader: ElectionTimer::default(),
             log: GroupLog::new(parts.name.clone(), &parts.machine.status()),
@@ -582,6 +585,7 @@ impl GroupWorker {
             self.outgoing.clear();
         }
         self.update_leaf();
+        self.report_voters();
         let now = self.now();
         let status = self.parts.machine.status();
         let demand = self.parts.resources.demand_of(status.log_memory);

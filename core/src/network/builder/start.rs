@@ -19,6 +19,7 @@ use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
 use crate::connections::scope::{PROTECTION_HINT, Scope};
 use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIdentity, Protocols};
+use crate::discovery::cli::CLI_TAG;
 use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
@@ -143,6 +144,8 @@ impl NetworkBuilder {
         );
         let departure_window = config.graceful_departure_window;
         let bootstrap = config.bootstrap.clone();
+        let is_key_fresh = self.secret_key.is_none() && self.data_dir.is_none();
+        let is_short_lived = config.tags.contains(&CLI_TAG);
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
         discovery::warn_if_isolated(&tasks, &discovery, local_discovery.is_some());
@@ -174,6 +177,8 @@ impl NetworkBuilder {
             expect: self.bootstrap_expect,
             may_have_been_listed: !state.is_key_new || is_listed_by_address,
             is_loopback: !self.addresses.is_empty() && configured().all(|it| it.ip().is_loopback()),
+            is_key_fresh,
+            is_short_lived,
             listener: listeners.registrations,
             local_discovery,
             disk: state.disk.clone(),
@@ -228,7 +233,7 @@ impl NetworkBuilder {
             network: self.network,
             name,
             secret_key: state.secret_key,
-            is_key_fresh: self.secret_key.is_none() && self.data_dir.is_none(),
+            is_key_fresh,
             connections,
             discovery,
             streams,

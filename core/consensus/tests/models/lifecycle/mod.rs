@@ -6,7 +6,6 @@
 mod confirmation;
 mod creation;
 mod deletion;
-mod fallback;
 mod leaving;
 mod names;
 mod revival;

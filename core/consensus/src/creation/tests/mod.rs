@@ -1,3 +1,6 @@
+mod seats;
+mod voters;
+
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use smalti_base::time::Duration;
@@ -26,6 +29,13 @@ fn create(cluster: &mut CreationCluster, node: usize) {
     );
 }
 
+fn unconfirmed(number: u8) -> Registration {
+    Registration {
+        unconfirmed: Some(Unconfirmed::Created),
+        ..registration(number)
+    }
+}
+
 /// Opens the group on `node`, which must wait for `seconds` without creating it.
 fn assert_waits(cluster: &mut CreationCluster, node: usize, seconds: f64) -> Waiting {
     let before = cluster.created.len();
@@ -43,7 +53,7 @@ fn a_wiped_peer_reads_all_other_tables_first(mutant: Option<Mutant>) {
     create(&mut cluster, 3);
     cluster.partition(&[1, 3], &[0, 2, 4]);
     cluster.start(&[0]);
-    let waiting = assert_waits(&mut cluster, 4, 50.0);
+    let waiting = assert_waits(&mut cluster, 4, 100.0);
     assert!(matches!(waiting, Waiting::FirstSync { .. }), "{waiting}");
 }
 
@@ -147,70 +157,6 @@ fn the_list_of_a_peer_needs_a_quorum_too(mutant: Option<Mutant>) {
     assert_waits(&mut cluster, 3, 50.0);
 }
 
-/// Returns a network of `count - 1` nodes whose only bootstrap peer, node 0, is not running. The
-/// nodes in `active` have noticed that, because they use groups.
-fn orphaned(count: usize, active: &[usize], mutant: Option<Mutant>) -> CreationCluster {
-    let nodes: Vec<usize> = (1..count).collect();
-    let mut cluster = CreationCluster::new(count, &list(&[0]), mutant);
-    cluster.start(&[0]);
-    cluster.start(&nodes);
-    cluster.join_network(&nodes);
-    for &node in active {
-        cluster.open(node, Claim::None);
-    }
-    cluster.run(1.0);
-    cluster.crash(0);
-    cluster
-}
-
-/// Asserts that exactly one generation was created, and that it is confirmed.
-fn assert_created_once(cluster: &CreationCluster) {
-    assert_eq!(
-        cluster.created.len(),
-        1,
-        "exactly one generation is created: {:?}",
-        cluster.created
-    );
-    assert!(cluster.is_serving(cluster.created[0].0));
-}
-
-fn nodes_that_fall_back_together_create_one_generation(mutant: Option<Mutant>) {
-    let mut cluster = orphaned(6, &[1, 2, 3, 4, 5], mutant);
-    (1..6).for_each(|node| cluster.claim(node, Claim::Candidate));
-    cluster.run(62.0);
-    assert_created_once(&cluster);
-}
-
-/// Node 4 has no list, and is younger than the three nodes that fall back. It creates the group
-/// while the attempt of node 1 is in flight.
-fn the_fallback_requires_a_node_without_a_list(mutant: Option<Mutant>) {
-    let mut cluster = orphaned(5, &[1, 2, 3], mutant);
-    cluster.nodes[4].config.list.clear();
-    cluster.start(&[4]);
-    cluster.join_network(&[1, 2, 3, 4]);
-    cluster.run(65.0);
-    cluster.holds_attempt = Some((1, 4));
-    cluster.claim(1, Claim::Candidate);
-    cluster.run(0.1);
-    create(&mut cluster, 4);
-    cluster.holds_attempt = None;
-    cluster.run(15.0);
-    assert_created_once(&cluster);
-}
-
-/// Two nodes start long before their bootstrap peer. Each receives a catalog entry before its link
-/// to that peer is open.
-fn a_node_that_has_just_joined_does_not_fall_back(mutant: Option<Mutant>) {
-    let mut cluster = CreationCluster::new(3, &list(&[0]), mutant);
-    cluster.start(&[1, 2]);
-    (1..3).for_each(|node| cluster.open(node, Claim::Candidate));
-    cluster.run(100.0);
-    cluster.start(&[0]);
-    (1..3).for_each(|node| cluster.queue(node, Input::CatalogSynced));
-    cluster.run(5.0);
-    assert_created_once(&cluster);
-}
-
 fn a_durable_registration_ends_only_by_command(mutant: Option<Mutant>) {
     let mut cluster = started(3, 1, mutant);
     cluster.make_durable();
@@ -236,7 +182,7 @@ fn a_duplicate_name_proves_nothing(mutant: Option<Mutant>) {
     cluster.nodes[2].config.name = Some("localhost:4433".into());
     cluster.start(&[0, 1, 2]);
     create(&mut cluster, 1);
-    cluster.run(5.0);
+    cluster.run(10.0);
     cluster.partition(&[1], &[0]);
     assert_waits(&mut cluster, 2, 20.0);
     cluster.start(&[2]);
@@ -289,24 +235,9 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
         "a second generation exists",
     ),
     (
-        Mutant::FallbackOmitsEligible,
-        nodes_that_fall_back_together_create_one_generation,
-        "exactly one generation is created",
-    ),
-    (
-        Mutant::FallbackOmitsUnlisted,
-        the_fallback_requires_a_node_without_a_list,
-        "exactly one generation is created",
-    ),
-    (
-        Mutant::MajorityOfFallback,
-        the_fallback_requires_a_node_without_a_list,
-        "exactly one generation is created",
-    ),
-    (
-        Mutant::FallbackRightAfterJoin,
-        a_node_that_has_just_joined_does_not_fall_back,
-        "exactly one generation is created",
+        Mutant::FirstSyncOfMajority,
+        a_wiped_peer_reads_all_other_tables_first,
+        "a second generation exists",
     ),
     (
         Mutant::DurableRegistrationExpires,
@@ -327,14 +258,14 @@ const RULES: &[MutantTest<Option<Mutant>>] = &[
 
 #[test]
 fn the_safety_rules_hold() {
-    for (_, test, _) in RULES {
+    for (_, test, _) in [RULES, seats::RULES, voters::RULES].concat() {
         test(None);
     }
 }
 
 #[test]
 fn each_deliberate_bug_is_detected() {
-    assert_noticed(RULES, Some);
+    assert_noticed(&[RULES, seats::RULES, voters::RULES].concat(), Some);
 }
 
 /// Every member is a listed peer, so no sequence of restarts may create a second generation.
@@ -357,7 +288,6 @@ fn random_restarts_and_delays_never_split_a_group() {
             cluster.start(&[node]);
             cluster.open(node, Claim::Candidate);
         }
-        // The run is shorter than the failure timeout, after which a partition may split a group.
         for _ in 0..40 {
             let node = rng.random_range(0..3);
             match rng.random_range(0..6) {
@@ -368,6 +298,7 @@ fn random_restarts_and_delays_never_split_a_group() {
                 1 => cluster.partition(&[node], &[(node + 1) % 3]),
                 2 => cluster.held_links.clear(),
                 3 => cluster.run(rng.random_range(0.0..4.0)),
+                4 if rng.random_ratio(1, 10) => cluster.run(70.0),
                 _ => {}
             }
             for _ in 0..rng.random_range(0..40) {
@@ -393,36 +324,6 @@ fn random_restarts_and_delays_never_split_a_group() {
     );
 }
 
-/// Nodes open the group and crash at random times after their only bootstrap peer has failed.
-#[test]
-fn random_crashes_never_split_a_group_in_the_fallback() {
-    for seed in 0..smalti_base::by_tier(2, 30) {
-        let rng = &mut ChaCha8Rng::seed_from_u64(seed);
-        let mut cluster = orphaned(6, &[], None);
-        let mut idle = vec![1, 2, 3, 4, 5];
-        let mut crashed = Vec::new();
-        while !idle.is_empty() {
-            cluster.open(
-                idle.swap_remove(rng.random_range(0..idle.len())),
-                Claim::Candidate,
-            );
-            for _ in 0..rng.random_range(0..40) {
-                cluster.step(rng.random_range(0..64));
-            }
-            cluster.run(rng.random_range(-30.0..60.0_f64).max(0.0));
-            // The fallback does not replace a generation that was registered, so its member stays.
-            let node = rng.random_range(1..6);
-            if crashed.len() < 3 && cluster.nodes[node].registration.is_none() {
-                cluster.crash(node);
-                crashed.push(node);
-            }
-        }
-        cluster.run(140.0);
-        assert_eq!(cluster.created.len(), 1, "seed {seed}");
-        assert!(cluster.is_serving(cluster.created[0].0), "seed {seed}");
-    }
-}
-
 // ---- Progress ----
 
 #[test]
@@ -431,16 +332,19 @@ fn concurrent_candidates_create_one_generation_quickly() {
     (0..5).for_each(|node| cluster.open(node, Claim::Candidate));
     cluster.run(0.5);
     assert_eq!(cluster.created.len(), 1);
+    for node in (0..5)
+        .filter(|it| *it != cluster.created[0].0)
+        .collect::<Vec<_>>()
+    {
+        cluster.claim(node, Claim::Member(unconfirmed(1)));
+    }
+    cluster.run(0.0);
     assert!(cluster.is_serving(cluster.created[0].0));
 }
 
 #[test]
-fn an_in_memory_registration_ends_with_a_leave_a_successor_or_a_timeout() {
-    for (leaves, name, seconds) in [
-        (true, None, 0.0),
-        (false, Some("a"), 5.0),
-        (false, None, 59.0),
-    ] {
+fn an_in_memory_registration_ends_with_a_leave_or_a_successor() {
+    for (leaves, name, seconds) in [(true, None, 0.0), (false, Some("a"), 5.0)] {
         let mut cluster = CreationCluster::new(2, &list(&[0]), None);
         cluster.nodes[1].config.name = name.map(Into::into);
         cluster.start(&[0, 1]);
@@ -524,18 +428,16 @@ fn a_full_restart_with_disks_needs_no_wait() {
 }
 
 #[test]
-fn a_missing_peer_delays_an_in_memory_group_and_blocks_a_durable_one() {
-    for is_durable in [false, true] {
-        let mut cluster = CreationCluster::new(3, &list(&[0, 1, 2]), None);
-        if is_durable {
-            cluster.make_durable();
-        }
-        cluster.start(&[0, 1]);
-        let waiting = assert_waits(&mut cluster, 0, 59.0);
-        assert!(waiting.to_string().contains("10.0.0.2:4433"), "{waiting}");
-        cluster.run(2.0);
-        assert_eq!(cluster.is_serving(0), !is_durable);
+fn a_missing_peer_blocks_the_first_creation() {
+    let mut cluster = CreationCluster::new(3, &list(&[0, 1, 2]), None);
+    cluster.start(&[0, 1]);
+    let waiting = assert_waits(&mut cluster, 0, 200.0).to_string();
+    for part in ["10.0.0.2:4433", "`smalti group create`", "recover_after"] {
+        assert!(waiting.contains(part), "{waiting}");
     }
+    cluster.start(&[2]);
+    cluster.run(4.0);
+    assert!(cluster.is_serving(0));
 }
 
 #[test]
@@ -651,69 +553,6 @@ fn an_unverified_tombstone_ends_no_registration() {
         cluster.run(200.0);
         assert_eq!(cluster.nodes[4].registration.is_some(), mutant.is_some());
     }
-}
-
-#[test]
-fn a_node_that_has_lost_its_only_peer_creates_only_new_in_memory_groups() {
-    for case in ["new", "durable", "registered", "expect"] {
-        let mut cluster = CreationCluster::new(2, &list(&[0]), None);
-        cluster.nodes[1].config.expect = (case == "expect").then_some(1);
-        if case == "durable" {
-            cluster.make_durable();
-        }
-        cluster.start(&[1]);
-        cluster.queue(1, Input::CatalogSynced);
-        assert_waits(&mut cluster, 1, 59.0);
-        cluster.group_input(1, GroupInput::Advertised(case == "registered"));
-        cluster.run(30.0);
-        assert_eq!(cluster.is_serving(1), case == "new", "{case}");
-    }
-}
-
-/// A node that uses no groups monitors its bootstrap peer only once another node connects to it.
-#[test]
-fn the_fallback_waits_until_its_peers_have_fallen_back() {
-    let mut cluster = orphaned(5, &[4], None);
-    let waiting = assert_waits(&mut cluster, 4, 115.0);
-    assert!(matches!(waiting, Waiting::Unreachable(_)), "{waiting}");
-    cluster.run(12.0);
-    assert_created_once(&cluster);
-}
-
-#[test]
-fn the_fallback_skips_a_crashed_node() {
-    let mut cluster = orphaned(5, &[1, 2, 3, 4], None);
-    cluster.run(65.0);
-    cluster.crash(1);
-    (2..5).for_each(|node| cluster.claim(node, Claim::Candidate));
-    cluster.run(12.0);
-    assert_created_once(&cluster);
-}
-
-/// Node 1 lists node 0, and each further node lists its predecessor, so only node 1 falls back.
-#[test]
-fn the_fallback_counts_nodes_whose_own_peer_is_running() {
-    let mut cluster = CreationCluster::new(4, &[], None);
-    for node in 1..4 {
-        cluster.nodes[node].config.list = list(&[node - 1]);
-    }
-    cluster.start(&[1, 2, 3]);
-    cluster.join_network(&[1, 2, 3]);
-    (1..4).for_each(|node| cluster.open(node, Claim::Candidate));
-    cluster.run(65.0);
-    assert_created_once(&cluster);
-}
-
-/// The name of a stopped container no longer resolves. Only node 1 has seen its address.
-#[test]
-fn a_node_falls_back_if_the_name_of_its_peer_does_not_resolve() {
-    let mut cluster = CreationCluster::new(3, &dns_name(), None);
-    cluster.nodes[1].dns = vec![0];
-    cluster.start(&[1, 2]);
-    cluster.join_network(&[1, 2]);
-    cluster.open(1, Claim::Candidate);
-    cluster.run(65.0);
-    assert_created_once(&cluster);
 }
 
 #[test]

@@ -1,0 +1,242 @@
+//! The seats of a node without a bootstrap list.
+//!
+//! The seats move towards the oldest reachable nodes, but only in steps after which the old and the
+//! new quorums intersect. A node that is merely unreachable therefore never loses its seat to a
+//! minority.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use smalti_base::id::PeerId;
+use smalti_base::mutant;
+use smalti_base::time::{Duration, Instant};
+
+use super::LINK_TIMEOUT;
+use super::directory::Directory;
+use super::io::Config;
+use super::links::RegistrarLinks;
+
+/// The number of seats in a network that has enough nodes.
+const SEAT_COUNT: usize = 3;
+/// A node counts as unreachable once its link has been down for this long.
+const SILENCE: Duration = Duration::from_secs(3);
+/// The maximum number of ranked nodes that are dialled. A crashed node stays in the catalog for
+/// minutes. The limit applies to the local node too. Otherwise, each younger node would choose
+/// itself if all of the oldest nodes have crashed.
+const DIALLED_MAX: usize = 32;
+
+/// What a node remembers of a seat's node, whose catalog entry may have expired.
+#[derive(Debug, Default)]
+struct SeatHolder {
+    name: Option<Arc<str>>,
+    has_departed: bool,
+}
+
+/// A node's current knowledge of the others.
+#[derive(Clone, Copy)]
+pub(super) struct Surroundings<'a> {
+    pub(super) now: Instant,
+    pub(super) config: &'a Config,
+    pub(super) links: &'a RegistrarLinks,
+    pub(super) directory: &'a Directory,
+}
+
+impl Surroundings<'_> {
+    fn is_silent(&self, peer: &PeerId) -> bool {
+        self.links.downtime(self.now, peer) >= SILENCE
+    }
+
+    /// Returns the oldest nodes that are not silent. Adds them and all older ones to `wanted`.
+    fn oldest(&self, wanted: &mut BTreeSet<PeerId>) -> Vec<PeerId> {
+        let ranked = self.directory.ranked().take(DIALLED_MAX);
+        let dialled = ranked.inspect(|peer| wanted.extend([*peer]));
+        let reachable = dialled.filter(|peer| !self.is_silent(peer));
+        reachable.take(SEAT_COUNT).collect()
+    }
+
+    /// Returns the nodes that have the name of the silent `peer`, and may be its successors.
+    fn namesakes(&self, peer: PeerId, holder: &SeatHolder) -> Vec<PeerId> {
+        let since = self.links.down_since(&peer);
+        let since = since.filter(|_| self.is_silent(&peer));
+        let Some((name, last_contact)) = holder.name.as_deref().zip(since) else {
+            return Vec::new();
+        };
+        // Safety: two processes that have run at the same time only share a name. The margin covers
+        // a last message that was handled late.
+        let is_later = |appeared: Instant| {
+            last_contact.since(appeared) < LINK_TIMEOUT || mutant!(self.config, SharedNameEndsSeat)
+        };
+        let holders = self.directory.holders_of(name);
+        let later = holders.filter(|(other, appeared)| *other != peer && is_later(*appeared));
+        later.map(|(other, _)| other).collect()
+    }
+
+    /// Returns whether the connected registrars include a quorum of `seats`.
+    fn has_quorum(&self, seats: &BTreeSet<PeerId>) -> bool {
+        let mut agreeing = self.links.connected().collect();
+        self.links
+            .retain_backed(&mut agreeing, |list, it| list.has_quorum(it, false));
+        2 * seats.intersection(&agreeing).count() > seats.len()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Seats {
+    holders: BTreeMap<PeerId, SeatHolder>,
+    /// Whether the node has had a seat since its start.
+    has_begun: bool,
+    /// The registrars whose tables the node needs before it moves, and whether each has arrived.
+    tables: BTreeMap<PeerId, bool>,
+}
+
+impl Seats {
+    /// Returns the seats of a node that continues from its bootstrap peer.
+    pub(super) fn starting_with(peer: PeerId, directory: &Directory) -> Self {
+        let mut seats = Self::default();
+        seats.replace([peer], directory);
+        seats
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
+        self.holders.keys().copied()
+    }
+
+    pub(super) fn name_of(&self, peer: &PeerId) -> Option<&str> {
+        self.holders.get(peer)?.name.as_deref()
+    }
+
+    /// Returns the registrars whose tables the node waits for.
+    pub(super) fn missing_tables(&self) -> impl Iterator<Item = PeerId> {
+        let missing = self.tables.iter().filter(|(_, has_arrived)| !**has_arrived);
+        missing.map(|(peer, _)| *peer)
+    }
+
+    pub(super) fn table_received(&mut self, peer: PeerId) {
+        self.tables.entry(peer).and_modify(|it| *it = true);
+    }
+
+    pub(super) fn departed(&mut self, peer: PeerId) {
+        let holder = self.holders.entry(peer);
+        holder.and_modify(|it| it.has_departed = true);
+    }
+
+    /// Takes the steps that are safe now, and returns the registrars that the next ones depend on.
+    pub(super) fn update(&mut self, around: Surroundings<'_>) -> BTreeSet<PeerId> {
+        let mut wanted = BTreeSet::new();
+        let oldest = around.oldest(&mut wanted);
+        self.remove_ended(around, &mut wanted);
+        self.remove_unreachable(around);
+        let tables = std::mem::take(&mut self.tables);
+        if self.holders.is_empty() {
+            self.replace(self.first_seat(around, &oldest), around.directory);
+        }
+        if !self.holders.is_empty() && around.directory.has_searched {
+            self.move_towards(around, &oldest, &tables, &mut wanted);
+        }
+        wanted
+    }
+
+    fn replace(&mut self, peers: impl IntoIterator<Item = PeerId>, directory: &Directory) {
+        let holder = |peer| SeatHolder {
+            name: directory.get(&peer).and_then(|it| it.name.clone()),
+            has_departed: false,
+        };
+        self.holders = peers.into_iter().map(|it| (it, holder(it))).collect();
+        self.has_begun |= !self.holders.is_empty();
+    }
+
+    /// Removes the seats whose nodes have departed or have a successor.
+    fn remove_ended(&mut self, around: Surroundings<'_>, wanted: &mut BTreeSet<PeerId>) {
+        self.holders.retain(|peer, holder| {
+            if let Some(entry) = around.directory.get(peer) {
+                holder.name.clone_from(&entry.name);
+                holder.has_departed = false;
+            }
+            // Only a running namesake is a successor, because the catalog also lists predecessors.
+            let namesakes = around.namesakes(*peer, holder);
+            wanted.extend(&namesakes);
+            let has_ended = holder.has_departed
+                || namesakes.iter().any(|it| around.links.answers(it))
+                // Safety: a silent node may be partitioned, and serve the other side.
+                || (around.is_silent(peer) && mutant!(around.config, SilentSeatEnds));
+            !has_ended || around.links.answers(peer)
+        });
+    }
+
+    /// Removes one unreachable seat of three. The other two were a quorum, and now must both agree.
+    fn remove_unreachable(&mut self, around: Surroundings<'_>) {
+        let answering = self.peers().filter(|it| around.links.answers(it)).count();
+        if self.holders.len() == SEAT_COUNT && answering == SEAT_COUNT - 1 {
+            self.holders.retain(|peer, _| !around.is_silent(peer));
+        }
+    }
+
+    /// Returns the only seat of a node that has none, once that is known.
+    fn first_seat(&self, around: Surroundings<'_>, oldest: &[PeerId]) -> Option<PeerId> {
+        let (first, others) = oldest.split_first()?;
+        let local = around.config.local;
+        if *first != local {
+            // This does not wait for the search, so that a partition in the meantime does not
+            // leave the node to choose itself. The older node has no quorum until it has searched.
+            return around.links.answers(first).then_some(*first);
+        }
+        if !around.directory.has_searched {
+            return None;
+        }
+        // Safety: a new node ranks first if its clock is behind. It must not found a network of its
+        // own, so it begins with a node that has seats, whose tables it then reads.
+        if !self.has_begun && !mutant!(around.config, NewNodeSeatsItself) {
+            for peer in others {
+                let list = &around.links.status(peer)?.list;
+                if list.peers().any(|it| it != local) {
+                    return Some(*peer);
+                }
+            }
+        }
+        Some(local)
+    }
+
+    fn move_towards(
+        &mut self,
+        around: Surroundings<'_>,
+        oldest: &[PeerId],
+        tables: &BTreeMap<PeerId, bool>,
+        wanted: &mut BTreeSet<PeerId>,
+    ) {
+        let Surroundings { links, config, .. } = around;
+        let size = if oldest.len() == SEAT_COUNT {
+            SEAT_COUNT
+        } else {
+            1
+        };
+        let target = BTreeSet::from_iter(oldest.iter().copied().take(size));
+        let seats = BTreeSet::from_iter(self.peers());
+        // Safety: two seats never become one, because their nodes could choose different ones.
+        if target == seats || target.len() < seats.len() {
+            return;
+        }
+        let involved = links.listed_by(config.local, seats.union(&target).copied());
+        wanted.extend(&involved);
+        // Safety: a majority is not enough. A seat that still lists an unreachable node could form
+        // a quorum with that node, while this node forms another one with the new seats.
+        let listed = links.listed_by(config.local, self.peers());
+        let is_whole = listed.iter().all(|it| links.answers(it))
+            || (mutant!(config, SeatsMoveWithMajority) && around.has_quorum(&seats));
+        // The others have moved on while this node was unreachable.
+        let rejoins = || !around.has_quorum(&seats) && around.has_quorum(&target);
+        if !target.iter().all(|it| links.answers(it)) || !(is_whole || rejoins()) {
+            return;
+        }
+        // Safety: the table of a new seat must include the groups whose members are down.
+        if target.contains(&config.local) && !mutant!(config, SeatTablesNotRead) {
+            let others = involved.into_iter().filter(|it| *it != config.local);
+            let sources = others.filter(|it| links.answers(it));
+            let progress = sources.map(|it| (it, tables.get(&it) == Some(&true)));
+            self.tables = progress.collect();
+        }
+        if self.missing_tables().next().is_none() {
+            self.tables.clear();
+            self.replace(target, around.directory);
+        }
+    }
+}
