@@ -383,7 +383,8 @@ impl InspectionSources {
                     .map(|name| Report::Tag(*tag, truncate_name(name))),
             );
         }
-        let mut voters = BTreeSet::new();
+        // A node that waits for a voter may never have met it, unlike their bootstrap peer.
+        let mut voters = durable.silent_members;
         for group in self.groups.metrics() {
             let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
             voters.extend(group.status.voters.iter().chain(unreachable).copied());

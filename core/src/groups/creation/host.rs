@@ -1,6 +1,6 @@
 //! Executes the outputs of the creation state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -26,13 +26,15 @@ use crate::runtime::{Disk, oneshot};
 use crate::task::{Tasks, driver};
 use crate::tickets::Gate;
 
-/// The part of an inspection that tells which durable groups exist.
+/// The part of an inspection that describes the registrations at this node.
 #[derive(Default)]
 pub(crate) struct DurableGroups {
     /// See [`Bootstrap::bootstrap_peers`].
     pub(crate) bootstrap_peers: Vec<Option<PeerId>>,
     /// See [`Bootstrap::durable_groups`].
     pub(crate) registered: Option<Vec<(GroupId, String)>>,
+    /// See [`Bootstrap::silent_members`].
+    pub(crate) silent_members: BTreeSet<PeerId>,
 }
 
 pub(super) enum Event {
@@ -337,6 +339,7 @@ impl driver::MachineHost for CreationHost {
             let _ = reply.send(DurableGroups {
                 bootstrap_peers: machine.bootstrap_peers(),
                 registered: machine.durable_groups(),
+                silent_members: machine.silent_members(),
             });
         }
         if self.is_shut_down {
