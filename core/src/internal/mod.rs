@@ -17,16 +17,21 @@ pub use crate::connections::{LinkError, PeerPath};
 pub use crate::discovery::cli::{CLI_TAG, lasting_peers};
 pub use crate::groups::admin::backup::BackupError;
 pub use crate::groups::admin::operation::OperationRefused;
+use crate::network::KeyOrigin;
 use crate::streams::ProducerBuilder;
 use crate::{Datum, Network, NetworkBuilder};
 
 /// The length in bytes below which a network secret causes a warning.
 pub const RECOMMENDED_SECRET_LEN: usize = NetworkBuilder::RECOMMENDED_SECRET_LEN;
 
-/// Sets a private key that no node has used before. The node starts as if it had generated the key,
-/// so it may skip the bootstrap wait.
+/// Sets a stable key that no node has used before, so that the node may skip the bootstrap wait.
 pub fn with_unused_key(builder: NetworkBuilder, key: impl Into<SecretKey>) -> NetworkBuilder {
-    builder.with_unused_key(key.into())
+    builder.with_key_of(KeyOrigin::Unused, key.into())
+}
+
+/// Sets a key that is known in advance. The node starts as if it had generated that key.
+pub fn with_generated_key(builder: NetworkBuilder, key: impl Into<SecretKey>) -> NetworkBuilder {
+    builder.with_key_of(KeyOrigin::Generated, key.into())
 }
 
 /// Makes the node offer no wire version after `newest`, so that a test can emulate an older node.

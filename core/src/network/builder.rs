@@ -24,6 +24,18 @@ use super::name::Naming;
 use crate::relays::RelayMode;
 use crate::runtime::Tuning;
 
+/// The origin of a node's key, unless its data directory has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyOrigin {
+    /// The key is valid for this start only.
+    Generated,
+    /// Later starts use the same key, but no earlier one has. No member of an existing group lists
+    /// it, so the node may skip the [bootstrap wait](NetworkBuilder::with_bootstrap_wait).
+    Unused,
+    /// Earlier and later starts may use the same key.
+    Configured,
+}
+
 /// A builder that configures and starts a node.
 ///
 /// The order in which different setters are called does not matter. If a setter is not called, the
@@ -51,7 +63,8 @@ pub struct NetworkBuilder {
     naming: Naming,
     zone: Option<String>,
     secret_key: Option<SecretKey>,
-    is_key_new: bool,
+    /// The origin of `secret_key`, if that is set.
+    key_origin: KeyOrigin,
     network_secret: Option<String>,
     accepted_secrets: Vec<String>,
     is_open: bool,
@@ -99,7 +112,7 @@ impl NetworkBuilder {
             naming: Naming::Default,
             zone: None,
             secret_key: None,
-            is_key_new: false,
+            key_origin: KeyOrigin::Configured,
             network_secret: None,
             accepted_secrets: Vec::new(),
             is_open: false,
@@ -193,15 +206,14 @@ impl NetworkBuilder {
     /// If the key was derived from an empty string, [`build`](Self::build) fails.
     pub fn with_secret_key(mut self, key: impl Into<SecretKey>) -> Self {
         self.secret_key = Some(key.into());
-        self.is_key_new = false;
+        self.key_origin = KeyOrigin::Configured;
         self
     }
 
-    /// Sets a private key that no node has used before. Such a key cannot be in the bootstrap list
-    /// of any other node, so this node may skip the [bootstrap wait](Self::with_bootstrap_wait).
-    pub(crate) fn with_unused_key(mut self, key: SecretKey) -> Self {
+    /// Sets a private key, and how it relates to other starts of the node.
+    pub(crate) fn with_key_of(mut self, origin: KeyOrigin, key: SecretKey) -> Self {
         self.secret_key = Some(key);
-        self.is_key_new = true;
+        self.key_origin = origin;
         self
     }
 

@@ -48,6 +48,7 @@ mod name;
 pub use smalti_base::Error;
 
 pub use self::backend::Build;
+pub(crate) use self::builder::KeyOrigin;
 pub use self::builder::NetworkBuilder;
 pub use self::config::{Config, Secret};
 pub use self::handle::{Local, Network};

@@ -589,6 +589,11 @@ pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
         let mut state = run.lock();
         state.host_mut(node).executor = Some(tokio::runtime::Handle::current().id());
         let key = match state.host(node) {
+            HostState {
+                boot: 0,
+                retains_key: true,
+                ..
+            } => StartKey::NewAndStable,
             HostState { boot: 0, .. } => StartKey::New,
             HostState {
                 retains_key: true, ..

@@ -65,6 +65,8 @@ enum HostRole {
 pub(super) enum StartKey {
     /// The key that is derived from the seed and the host name, on the first start.
     New,
+    /// Like `New`, on a host that retains its key.
+    NewAndStable,
     /// The key of the first start, which the host has retained.
     Retained,
     /// The key in the data directory, or a new random key if none is stored.
@@ -906,7 +908,10 @@ impl Simulation {
         let app: App = Rc::new(move |runtime, start| {
             let builder = NetworkBuilder::new(network);
             let builder = match start {
-                StartKey::New => smalti_core::internal::with_unused_key(builder, key.clone()),
+                StartKey::New => smalti_core::internal::with_generated_key(builder, key.clone()),
+                StartKey::NewAndStable => {
+                    smalti_core::internal::with_unused_key(builder, key.clone())
+                }
                 StartKey::Retained => builder.with_secret_key(key.clone()),
                 StartKey::Generated => builder,
             };

@@ -13,8 +13,8 @@ use smalti_consensus::ids::Zone;
 use smalti_discovery::{BootstrapPeer, Config, Identity};
 use tokio::sync::mpsc;
 
-use super::NetworkBuilder;
 use super::protection::require_loopback;
+use super::{KeyOrigin, NetworkBuilder};
 use crate::admin::inspection::InspectionSources;
 use crate::admin::protocol::AdminProtocol;
 use crate::connections::scope::{PROTECTION_HINT, Scope};
@@ -144,7 +144,7 @@ impl NetworkBuilder {
         );
         let departure_window = config.graceful_departure_window;
         let bootstrap = config.bootstrap.clone();
-        let is_key_fresh = self.secret_key.is_none() && self.data_dir.is_none();
+        let is_key_fresh = self.key_origin() == KeyOrigin::Generated && self.data_dir.is_none();
         let is_short_lived = config.tags.contains(&CLI_TAG);
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
@@ -246,6 +246,13 @@ impl NetworkBuilder {
         })
     }
 
+    const fn key_origin(&self) -> KeyOrigin {
+        match self.secret_key {
+            Some(_) => self.key_origin,
+            None => KeyOrigin::Generated,
+        }
+    }
+
     fn default_ports(&self, runtime: &dyn Runtime) -> Option<DefaultPorts> {
         self.naming.default_ports(runtime, self.network)
     }
@@ -313,7 +320,7 @@ impl NetworkBuilder {
     async fn open_state(&self, tasks: &Tasks, config: &mut Config) -> Result<LocalState, Error> {
         let runtime = tasks.runtime();
         let configured_key = self.secret_key.clone();
-        let is_key_new = self.is_key_new || configured_key.is_none();
+        let is_key_new = self.key_origin() != KeyOrigin::Configured;
         let generate = || SecretKey::from_bytes(runtime.seed("secret key"));
         let opened = if let Some(directory) = &self.data_dir {
             let open =
