@@ -17,6 +17,8 @@ pub mod overlay;
 #[cfg(feature = "all-scenarios")]
 pub mod processes;
 pub mod raft;
+#[cfg(feature = "all-scenarios")]
+mod remedies;
 pub mod sans_io;
 #[cfg(feature = "all-scenarios")]
 mod short_lived;
@@ -50,6 +52,8 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     &api::CALLS,
     #[cfg(feature = "all-scenarios")]
     &api::LOGS,
+    #[cfg(feature = "all-scenarios")]
+    &api::CREATION,
     #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,
     #[cfg(feature = "all-scenarios")]

@@ -135,6 +135,8 @@ pub(super) struct Argument(pub(super) u8);
 impl Argument {
     /// Makes a fault last 10 s.
     pub(super) const LONG_FAULT: Self = Self(62);
+    /// Makes a fault last until the next repair.
+    pub(super) const UNTIL_REPAIR: Self = Self(4);
     /// Makes the guest send `Forget` to node 0.
     pub(super) const FORGET_AT_MEMBER: Self = Self(17);
 

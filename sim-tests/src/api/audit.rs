@@ -1,10 +1,11 @@
 //! The end of every run: the calls end, each node can use the feature, and nothing remains.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smalti::admin::Operation;
 use smalti::groups::Generation;
 use smalti::{Error, ErrorKind};
 use smalti_sim::sleep;
@@ -16,14 +17,16 @@ use super::handles::{AppHandle, OpenRequest, TypedHandle};
 use super::journal::{Declaration, HandleRole, Method, Stamp};
 use super::process::AppProcess;
 use super::world::{PermanentFault, Subject};
+use crate::remedies::reported_operation;
 
-pub(super) const OPERATOR_NEEDED: &str = "an operator recovered the group or resolved a conflict";
+pub(super) const OPERATOR_NEEDED: &str = "an operator ran the command that a node had reported";
 pub(super) const MINORITY_FAILED: &str = "the majority made progress during a lasting fault";
 pub(super) const NOTHING_REMAINED: &str = "no task and no file of the group remained";
 
-/// The time in which a group must become available after a lost majority. A group without a
-/// reachable member is created again after 60 s, or after two minutes with one bootstrap peer.
-const RECREATED_WITHIN: Duration = Duration::from_secs(150);
+/// The time in which a group must become available after a lost majority or a split brain.
+const RECOVERED_WITHIN: Duration = Duration::from_secs(45);
+/// The time after the last contact with a member for which `smalti group create` is refused.
+const CREATE_REFUSAL: Duration = Duration::from_secs(60);
 /// The time in which the calls of an audit must end. It includes the expiry of a lease.
 const AUDITED_WITHIN: Duration = Duration::from_secs(40);
 /// The argument with which `RemoveMany` removes the large values.
@@ -152,8 +155,12 @@ impl Script {
     async fn settle(&self, members: &[usize]) {
         let start = self.journal().stamp();
         let excuse = self.journal().excuse_loss(start.until(start));
-        let limit = if excuse.is_some() {
-            RECREATED_WITHIN
+        let awaits_voter = self.journal().awaits_missing_voter(start.until(start));
+        let has_operator = excuse.is_some() && self.journal().may_need_operator(start);
+        let limit = if has_operator && self.run.setup.is_durable {
+            RECOVERED_WITHIN + CREATE_REFUSAL
+        } else if excuse.is_some() || awaits_voter {
+            RECOVERED_WITHIN
         } else {
             self.journal().probation()
         };
@@ -181,16 +188,33 @@ impl Script {
                     "after the last step, the members do not come online in one generation";
                 self.journal().time_out(format!("{violation}: {reports:?}"));
             }
-            if excuse.is_some() && waited > FAILOVER * (1 + operator_turn) {
-                let node = members[operator_turn as usize % members.len()];
+            if has_operator && waited > FAILOVER * (1 + operator_turn) {
+                self.operate(members, operator_turn as usize).await;
                 operator_turn += 1;
-                self.on_each(&[node], "act as the operator", AppProcess::act_as_operator)
-                    .await;
             }
             self.sleep(Duration::from_millis(200).max(waited / 8)).await;
         }
         if let Some(excuse) = excuse.filter(|_| operator_turn > 0) {
             self.journal().coverage.reach(excuse.name);
+        }
+    }
+
+    /// Runs the command of the first member that reports one. Each `turn` begins with another member.
+    async fn operate(&self, members: &[usize], turn: usize) {
+        let has_acted = Rc::new(Cell::new(false));
+        for node in members.iter().cycle().skip(turn).take(members.len()) {
+            let shared = has_acted.clone();
+            self.on_each(&[*node], "act as the operator", async move |process| {
+                shared.set(process.run_reported_command().await?);
+                Ok(())
+            })
+            .await;
+            if has_acted.get() {
+                let journal = &mut *self.journal();
+                let now = journal.stamp();
+                journal.operated.get_or_insert(now);
+                return journal.coverage.reach(OPERATOR_NEEDED);
+            }
         }
     }
 
@@ -346,24 +370,31 @@ impl AppProcess {
         }))
     }
 
-    /// Applies the book's remedies for a lost majority and a split brain.
-    async fn act_as_operator(&self) -> Result<(), Error> {
+    /// Runs the command that this node reports for the group. Returns whether it was accepted.
+    async fn run_reported_command(&self) -> Result<bool, Error> {
         let handle = self.running_writer().await?;
         let member = handle.member().expect("a writer is a member");
-        let status = member.status();
-        let result = match status.conflict {
-            // The other generation may have been deleted.
-            Some(conflict) if status.generation == Some(conflict.sealed) => {
-                member.resolve(conflict.sealed)
+        let group = member.group_id();
+        let mut groups = self.network.metrics().read().groups.into_iter();
+        let reason = groups
+            .find(|it| it.group == group)
+            .and_then(|it| it.unavailable);
+        match reason.as_ref().and_then(reported_operation) {
+            Some(Operation::Resolve(other)) => {
+                // The active generation of a conflict may have been deleted.
+                let sealed = member.status().conflict.map(|conflict| conflict.sealed);
+                member.resolve(sealed.unwrap_or(other))?;
             }
-            Some(conflict) => member.resolve(conflict.active),
-            None if status.quorum_lost.is_some() => member.recover(),
-            // The command is refused unless all copies are lost.
-            None if self.network.admin().create(member.group_id()).is_ok() => Ok(()),
-            None => return Ok(()),
-        };
-        self.journal().coverage.reach(OPERATOR_NEEDED);
-        result
+            Some(Operation::Recover) => member.recover()?,
+            Some(Operation::Forget) => self.network.groups().forget(group).await?,
+            // Every node has opened the group under its old name, which must end the wait of an
+            // in-memory group. The command is refused while a member may be alive.
+            Some(Operation::Create) if self.run.setup.is_durable => {
+                return Ok(self.network.admin().create(group).is_ok());
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
     }
 
     /// Writes to the map, or tries to acquire a lease. The oracles check the result.

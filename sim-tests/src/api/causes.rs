@@ -271,7 +271,7 @@ impl Journal {
             });
         let races = call.method == Method::Transfer && self.changes_members(period);
         let created_by = MDNS_CREATION + 2 * self.propagation();
-        let is_searching = self.setup.uses_mdns && period.until.time < created_by;
+        let is_searching = self.setup.uses_mdns() && period.until.time < created_by;
         if has_ended
             || is_early
             || is_downloading

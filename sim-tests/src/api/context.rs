@@ -10,6 +10,7 @@ use super::journal::{
     CallRecord, CallResult, Declaration, FaultRecord, HandleIndex, HandleRecord, HandleRole,
     Journal, Method, Period, ProcessIndex, Stamp,
 };
+use super::reach::{CLOCK_STEP, DISCOVERY};
 use super::world::{Credential, NodeSettings, Subject};
 
 /// The time after a fault in which it can still cause errors. A node replaces a dead connection
@@ -19,8 +20,6 @@ pub(super) const FAILOVER: Duration = Duration::from_secs(10);
 pub(super) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of `bootstrap_wait`, for which a bootstrap peer without a disk creates no group.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(15);
-/// The time after which the bootstrap peers forget the unreachable members of an in-memory group.
-const REGISTRATION_TTL: Duration = Duration::from_secs(60);
 
 impl Journal {
     /// Returns the time in which a call can take effect. A node continues to request an unfinished
@@ -196,7 +195,23 @@ impl Journal {
         bound.map(|(_, it)| self.process(it.process).node).collect()
     }
 
-    /// Returns each period in which a writer was online and had not ended, with its process.
+    /// Returns the creation of the group, if it followed the discovery and met no fault.
+    fn founding(&self) -> Option<Founding> {
+        let opened = self.handles.first()?.period.from;
+        let writes = self.calls.iter().filter(|call| {
+            matches!(call.method, Method::Write | Method::Acquire)
+                && call.result == CallResult::Succeeded
+        });
+        let first_write = writes.map(|call| call.period.until).min()?;
+        let is_calm = self.faults.iter().all(|it| first_write < it.period.from);
+        (is_calm && opened.time >= DISCOVERY).then_some(Founding {
+            opened,
+            first_write,
+        })
+    }
+
+    /// Returns each period in which a writer was online and had not ended, with its process. The
+    /// first write waits for the writers that have opened the group together.
     fn writers(&self) -> impl Iterator<Item = OnlineWriter> {
         let is_writer = |handle: &&HandleRecord| {
             matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
@@ -206,10 +221,15 @@ impl Journal {
                 )
                 && !self.process(handle.process).is_guest
         };
+        let founding = self.founding();
         let writers = self.handles.iter().filter(is_writer);
-        let writers = writers.map(|handle| OnlineWriter {
-            node: self.process(handle.process).node,
-            period: handle.online.until(self.end_of_member(handle)),
+        let writers = writers.map(move |handle| {
+            let founding = founding.filter(|it| it.includes(handle));
+            let since = founding.map_or(handle.online, |it| it.first_write.min(handle.online));
+            OnlineWriter {
+                node: self.process(handle.process).node,
+                period: since.until(self.end_of_member(handle)),
+            }
         });
         writers.filter(|writer| writer.period.from < writer.period.until)
     }
@@ -272,55 +292,61 @@ impl Journal {
         let matters =
             |fault: &&FaultRecord| !self.setup.is_guest(fault.node) || self.admitted.is_some();
         let faults = self.faults.iter().filter(matters);
-        faults.flat_map(|fault| {
-            let outage = fault.period.extended(self.creation_delay(fault));
-            let periods = [outage].into_iter().chain(self.blocked_creation(fault));
-            periods.map(|period| period.extended(FAILOVER))
-        })
+        faults.map(|fault| fault.period.extended(self.creation_delay(fault) + FAILOVER))
+    }
+
+    pub(super) fn restarts_bootstrap_peer(&self, fault: &FaultRecord) -> bool {
+        fault.node < self.setup.bootstrap_peers()
+            && matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash)
     }
 
     /// Returns the time after `fault` in which a bootstrap peer without a table creates no group.
     fn creation_delay(&self, fault: &FaultRecord) -> Duration {
         // A peer stores its table only once a node has used it.
         let was_used = self.handles.iter().any(|it| it.online < fault.period.from);
-        if restarts_bootstrap_peer(fault) && (self.setup.is_diskless || !was_used) {
+        if self.restarts_bootstrap_peer(fault) && (self.setup.is_diskless || !was_used) {
             BOOTSTRAP_WAIT
         } else {
             Duration::ZERO
         }
     }
 
-    /// Returns the period in which an in-memory group has ended and cannot be created again,
-    /// because the bootstrap peer has missed the shutdown of a member during `fault`.
-    fn blocked_creation(&self, fault: &FaultRecord) -> Option<Period> {
-        if !restarts_bootstrap_peer(fault) || self.setup.is_diskless || self.setup.is_durable {
-            return None;
-        }
-        // A node repeats its leave message once it has reconnected, unless it stops first.
-        let missed_leave = |it: &HandleRecord| {
-            let end = self.end_of_member(it);
-            let down = fault.period.extended(self.propagation());
-            let stopped = self.process(it.process).stopped;
-            let is_missed = it.role != HandleRole::Client
-                && it.online < end
-                && self.process(it.process).node != fault.node
-                && down.contains(end.until(end))
-                && down.extended(FAILOVER).contains(stopped.until(stopped));
-            is_missed.then_some(end)
+    /// Returns whether an in-memory group may have no member in `period`, while a bootstrap peer
+    /// remembers a voter that was killed, or that stopped while the peer was down. That wait ends
+    /// once the voter's node has opened the group again.
+    pub(super) fn awaits_missing_voter(&self, period: Period) -> bool {
+        let is_remembered = |handle: &&HandleRecord| {
+            let process = self.process(handle.process);
+            let end = self.end_of_member(handle);
+            let is_missed = |fault: &FaultRecord| {
+                if fault.node == process.node {
+                    return fault.action == NodeAction::Crash && fault.period.from == end;
+                }
+                // A node repeats its leave message once it has reconnected, unless it stops first.
+                let down = fault.period.extended(self.propagation());
+                self.restarts_bootstrap_peer(fault)
+                    && !self.setup.is_diskless
+                    && down.contains(end.until(end))
+                    && (down.extended(FAILOVER)).contains(process.stopped.until(process.stopped))
+            };
+            matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
+                && self.faults.iter().any(is_missed)
         };
-        let missed = || self.handles.iter().filter_map(missed_leave);
-        let mut stale = missed().min()?.until(fault.period.until);
-        // The peer does not store the age of a registration, so each restart renews it.
-        for restart in self.faults.iter().filter(|it| restarts_bootstrap_peer(it)) {
-            if stale.extended(REGISTRATION_TTL).overlaps(restart.period) {
-                stale.until = stale.until.max(restart.period.until);
-            }
-        }
-        let stale = stale.extended(REGISTRATION_TTL);
-        let ends = missed().chain(self.writers().map(|writer| writer.period.until));
-        let is_last =
-            |end: &Stamp| stale.contains(end.until(*end)) && !self.has_writer(end.until(*end));
-        Some(ends.filter(is_last).min()?.until(stale.until))
+        let is_awaited = |voter: &HandleRecord| {
+            let end = self.end_of_member(voter);
+            let successors = self.handles.iter().filter(|it| {
+                self.process(it.process).node == self.process(voter.process).node
+                    && it.role != HandleRole::Client
+                    && it.period.from > end
+                    && it.period.length() > FAILOVER
+            });
+            let reopened = successors.map(|it| it.period.from).min();
+            let absence = end.until(reopened.unwrap_or(Stamp::NEVER));
+            absence.extended(FAILOVER).overlaps(period)
+        };
+        !self.setup.is_durable
+            && !self.has_writer(period)
+            && self.handles.iter().filter(is_remembered).any(is_awaited)
     }
 
     pub(super) fn is_disturbed(&self, period: Period) -> bool {
@@ -354,7 +380,7 @@ impl Journal {
         mistyped.map(|(_, handle)| handle.period.from)
     }
 
-    /// Returns the faults that can lose a majority of the copies, or can cause a split brain.
+    /// Returns the faults that can lose a majority of the copies.
     pub(super) fn untolerated_faults(&self) -> impl Iterator<Item = &FaultRecord> {
         self.faults.iter().filter(|fault| !self.tolerates(fault))
     }
@@ -365,9 +391,6 @@ impl Journal {
             .handles
             .iter()
             .filter(|handle| handle.role != HandleRole::Client);
-        if self.setup.uses_mdns && opens.clone().any(|it| self.may_create_again(it, fault)) {
-            return false;
-        }
         if self.setup.is_durable {
             return true;
         }
@@ -391,37 +414,10 @@ impl Journal {
                     matches!(it.method, Method::Leave | Method::Shutdown)
                         && it.period.overlaps(nearby)
                 };
-                fault.period.length() + FAILOVER < REGISTRATION_TTL
-                    && !opens.clone().any(ends)
-                    && !self.calls.iter().any(leaves)
+                !opens.clone().any(ends) && !self.calls.iter().any(leaves)
             }
             _ => true,
         }
-    }
-
-    /// Returns whether `fault` can hide all members from an opening node that has no copy.
-    /// If the node has no bootstrap list, it then creates the group again.
-    fn may_create_again(&self, handle: &HandleRecord, fault: &FaultRecord) -> bool {
-        let node = self.process(handle.process).node;
-        let opening = handle
-            .period
-            .from
-            .until(handle.online.min(handle.period.until));
-        let before = Stamp::default().until(opening.until);
-        let was_online = |it: &HandleRecord| {
-            self.process(it.process).node == node
-                && it.role != HandleRole::Client
-                && it.online < opening.from
-        };
-        let erases = [Method::Leave, Method::Delete];
-        let has_copy = self.setup.is_durable
-            && self.handles.iter().any(was_online)
-            && erases
-                .into_iter()
-                .all(|it| self.effective_calls(it, before).next().is_none());
-        let is_hidden = matches!(fault.action, NodeAction::Partition | NodeAction::Freeze)
-            || !self.has_writer(opening);
-        opening.overlaps(fault.period.extended(FAILOVER)) && !has_copy && is_hidden
     }
 
     /// Returns whether the process of `node` that stopped at `at` had opened or hosted the group.
@@ -436,8 +432,23 @@ impl Journal {
     }
 }
 
-const fn restarts_bootstrap_peer(fault: &FaultRecord) -> bool {
-    fault.node == 0 && matches!(fault.action, NodeAction::Shutdown | NodeAction::Crash)
+/// The creation of a group by connected nodes.
+#[derive(Clone, Copy)]
+struct Founding {
+    /// The time at which the first handle began to open.
+    opened: Stamp,
+    /// The time at which the first write was acknowledged.
+    first_write: Stamp,
+}
+
+impl Founding {
+    /// Returns whether `handle` is a writer that has opened the group together with the first one.
+    fn includes(self, handle: &HandleRecord) -> bool {
+        handle.role == HandleRole::Writer
+            && handle.period.from <= self.opened.plus(CLOCK_STEP)
+            && handle.opened < self.first_write
+            && self.first_write < handle.period.until
+    }
 }
 
 struct OnlineWriter {

@@ -1,10 +1,12 @@
 //! Builds the simulation of a world, and runs its steps.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{OnceCell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use smalti::NetworkBuilder;
+use smalti::discovery::PeerAddr;
 use smalti_sim::campaign::run_simulation;
 use smalti_sim::disk::DiskFaults;
 use smalti_sim::faults::{FaultPlan, LinkFaults};
@@ -16,7 +18,7 @@ use super::excuses::OPERATIONS;
 use super::faults::Outage;
 use super::journal::Journal;
 use super::process::{self, AppProcess, Errand, WorldRun};
-use super::world::{Subject, World, WorldSetup, WorldStep};
+use super::world::{BootstrapList, Subject, World, WorldSetup, WorldStep};
 use crate::{Options, Outcome};
 
 /// The number of groups that a node can join in a world with lowered limits.
@@ -101,24 +103,30 @@ fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
     if !setup.uses_turmoil {
         simulation = simulation.without_tokio_timers();
     }
-    if setup.uses_mdns {
+    if setup.bootstrap != BootstrapList::OnePeer {
         simulation = simulation.without_bootstrap();
     }
+    if setup.bootstrap == BootstrapList::ThreePeers {
+        simulation = simulation.with_stable_keys();
+    }
+    // A host has an address only once it has been added.
+    let hosts = Rc::new(OnceCell::<Vec<PeerAddr>>::new());
     for node in 0..setup.nodes.len() {
-        let is_diskless = !setup.has_data_dir(node);
+        let hosts = hosts.clone();
+        let shared = run.clone();
         let run = run.clone();
         simulation = simulation.service_with(
             &host_name(node),
             move |builder| {
-                if is_diskless {
-                    builder
-                } else {
-                    builder.with_data_dir("data")
-                }
+                let hosts = hosts.get().expect("all hosts have been added");
+                shared.configure(builder, node, hosts)
             },
             move |network| process::main(run.clone(), node, network),
         );
     }
+    let address =
+        |host: String| PeerAddr::new(simulation.peer_id(&host), simulation.address(&host));
+    hosts.get_or_init(|| (0..setup.nodes.len()).map(host_name).map(address).collect());
     if world
         .steps
         .iter()
@@ -140,6 +148,40 @@ fn simulation(world: &World, run: &Rc<WorldRun>) -> Simulation {
         };
         script.play(world.clone())
     })
+}
+
+impl WorldRun {
+    /// Configures a new process of `node`. `hosts` has the first id of each node.
+    fn configure(
+        &self,
+        mut builder: NetworkBuilder,
+        node: usize,
+        hosts: &[PeerAddr],
+    ) -> NetworkBuilder {
+        let setup = &self.setup;
+        if setup.has_data_dir(node) {
+            builder = builder.with_data_dir("data");
+        }
+        let journal = self.journal.borrow();
+        let is_first = journal.processes.iter().all(|it| it.node != node);
+        match setup.bootstrap {
+            // The simulator lists the first host.
+            BootstrapList::OnePeer | BootstrapList::Empty => builder,
+            BootstrapList::ThreePeers => {
+                builder.with_bootstrap(hosts[..setup.bootstrap_peers()].to_vec())
+            }
+            BootstrapList::Contact if is_first => {
+                builder.with_bootstrap((node > 0).then(|| hosts[0].clone()))
+            }
+            BootstrapList::Contact => {
+                let running = self.inboxes.borrow().keys().next().copied();
+                builder.with_bootstrap(running.map(|other| PeerAddr {
+                    id: journal.peer_of(other),
+                    ..hosts[other].clone()
+                }))
+            }
+        }
+    }
 }
 
 fn links(setup: &WorldSetup) -> Option<LinkFaults> {
@@ -186,6 +228,9 @@ impl Script {
                 self.control.path(host_name(node), host_name(last), slow);
                 self.control.path(host_name(last), host_name(node), slow);
             }
+        }
+        for node in setup.far_side.iter().filter(|_| setup.starts_partitioned) {
+            self.begin_outage(*node, NodeAction::Partition, None);
         }
         let has_started = || self.run.inboxes.borrow().len() == setup.nodes.len();
         if !self.wait(Duration::from_secs(10), has_started).await {

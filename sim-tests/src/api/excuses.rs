@@ -1,7 +1,7 @@
 //! The outcomes that the oracles accept although no call of the application explains them.
 
-use super::actions::{AdminCommand, NodeAction};
-use super::journal::{CallResult, Declaration, FaultRecord, Journal, Method, Period};
+use super::actions::AdminCommand;
+use super::journal::{CallResult, Declaration, FaultRecord, Journal, Method, Period, Stamp};
 use crate::Excuse;
 
 /// The coverage point that counts the calls and the leases of a run.
@@ -19,10 +19,24 @@ pub(super) const FAILOVER: Excuse = Excuse {
 };
 
 pub(super) const LOST_MAJORITY: Excuse = Excuse {
-    name: "an operation failed or lost data after a lost majority or a split brain",
-    basis: "assumptions 4 and 5",
+    name: "an operation failed or lost data after a lost majority",
+    basis: "assumption 4",
     out_of: Some(OPERATIONS),
     limit_ppm: 20_000,
+};
+
+pub(super) const SPLIT_BRAIN: Excuse = Excuse {
+    name: "two generations were active under a condition that the book lists",
+    basis: "assumption 5",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 2_000,
+};
+
+pub(super) const MISSING_VOTER: Excuse = Excuse {
+    name: "the creation of a group waited for a missing voter",
+    basis: "assumption 5",
+    out_of: Some(OPERATIONS),
+    limit_ppm: 5_000,
 };
 
 pub(super) const WRONG_TYPE: Excuse = Excuse {
@@ -53,11 +67,29 @@ pub(super) const CALL_FAULT: Excuse = Excuse {
     limit_ppm: 50_000,
 };
 
-pub(super) const OF_GROUPS: [Excuse; 3] = [FAILOVER, LOST_MAJORITY, WRONG_TYPE];
-pub(super) const OF_STREAMS: [Excuse; 2] = [STREAM_FAULT, UNDISCOVERED_CONSUMER];
-pub(super) const ALL: [Excuse; 6] = [
+pub(super) const OF_GROUPS: [Excuse; 5] = [
     FAILOVER,
     LOST_MAJORITY,
+    SPLIT_BRAIN,
+    MISSING_VOTER,
+    WRONG_TYPE,
+];
+/// Some of these worlds begin with a split brain.
+pub(super) const OF_CREATION: [Excuse; 4] = [
+    FAILOVER,
+    LOST_MAJORITY,
+    Excuse {
+        limit_ppm: 50_000,
+        ..SPLIT_BRAIN
+    },
+    MISSING_VOTER,
+];
+pub(super) const OF_STREAMS: [Excuse; 2] = [STREAM_FAULT, UNDISCOVERED_CONSUMER];
+pub(super) const ALL: [Excuse; 8] = [
+    FAILOVER,
+    LOST_MAJORITY,
+    SPLIT_BRAIN,
+    MISSING_VOTER,
     WRONG_TYPE,
     STREAM_FAULT,
     UNDISCOVERED_CONSUMER,
@@ -68,9 +100,17 @@ pub(super) const ALL: [Excuse; 6] = [
 pub(super) type Finding = Result<Option<Excuse>, String>;
 
 impl Journal {
-    /// Returns the excuse for a loss of data that was observed by the end of `period`.
+    /// Returns the excuse for a loss of data or a conflict that was observed by the end of
+    /// `period`.
     pub(super) fn excuse_loss(&self, period: Period) -> Option<Excuse> {
-        if self.settled.is_some_and(|settled| settled < period.from) {
+        self.excuse_lost_copies(period)
+            .or_else(|| self.excuse_split_brain(period))
+    }
+
+    /// Like [`excuse_loss`](Self::excuse_loss), but without a split brain, which only seals the
+    /// writes of its loser.
+    pub(super) fn excuse_lost_copies(&self, period: Period) -> Option<Excuse> {
+        if self.is_settled_before(period) {
             return None;
         }
         let mut faults = self.untolerated_faults();
@@ -79,6 +119,10 @@ impl Journal {
         }
         self.excuse_wrong_type(Declaration::WrongKeyType, period)
             .filter(|_| !self.setup.is_durable)
+    }
+
+    fn is_settled_before(&self, period: Period) -> bool {
+        self.settled.is_some_and(|settled| settled < period.from)
     }
 
     /// Returns whether an operator may have risked a loss by the end of `period`.
@@ -96,6 +140,15 @@ impl Journal {
             .any(|call| call.period.from <= period.until)
     }
 
+    /// Returns whether the group may need an operator at the time `now`. Shutdowns, crashes and
+    /// restarts alone never require one.
+    pub(super) fn may_need_operator(&self, now: Stamp) -> bool {
+        let now = now.until(now);
+        let mistyped = self.excuse_wrong_type(Declaration::WrongKeyType, now);
+        self.untolerated_faults().any(FaultRecord::hides_node)
+            || self.excuse_split_brain(now).or(mistyped).is_some()
+    }
+
     pub(super) fn excuse_failover(&self, period: Period) -> Option<Excuse> {
         self.is_disturbed(period).then_some(FAILOVER)
     }
@@ -103,6 +156,7 @@ impl Journal {
     /// Returns the excuse for a group that was unavailable at some time in `period`.
     pub(super) fn excuse_outage(&self, period: Period) -> Option<Excuse> {
         self.excuse_failover(period)
+            .or_else(|| self.awaits_missing_voter(period).then_some(MISSING_VOTER))
             .or_else(|| self.excuse_loss(period))
             .or_else(|| self.excuse_wrong_type(Declaration::WrongKeyType, period))
     }
@@ -116,20 +170,12 @@ impl Journal {
         let is_mistyped = self
             .first_mistyped_member(declaration)
             .is_some_and(|at| at <= period.until);
-        let is_repaired = self.settled.is_some_and(|settled| settled < period.from);
-        (is_mistyped && !is_repaired).then_some(WRONG_TYPE)
+        (is_mistyped && !self.is_settled_before(period)).then_some(WRONG_TYPE)
     }
 
     /// Returns the excuse for two generations that were active together by the end of `period`.
     pub(super) fn excuse_split_brain(&self, period: Period) -> Option<Excuse> {
-        let can_split = |fault: &FaultRecord| {
-            self.setup.uses_mdns
-                || matches!(fault.action, NodeAction::Partition | NodeAction::Freeze)
-        };
-        let mut faults = self.untolerated_faults();
-        let may_be_split =
-            faults.any(|fault| can_split(fault) && fault.period.from <= period.until);
-        self.excuse_loss(period)
-            .filter(|_| may_be_split || self.is_forced(period))
+        let is_permitted = self.may_split(period.until) || self.is_forced(period);
+        (is_permitted && !self.is_settled_before(period)).then_some(SPLIT_BRAIN)
     }
 }

@@ -79,8 +79,11 @@ impl Script {
         self.outages.borrow_mut().insert(node, outage);
     }
 
+    /// Returns the hosts that `node` cannot reach if it is partitioned.
     fn others(&self, node: usize) -> Vec<String> {
-        let others = (0..self.run.setup.nodes.len()).filter(|other| *other != node);
+        let setup = &self.run.setup;
+        let is_cut_off = |other: &usize| *other != node && !setup.share_far_side(node, *other);
+        let others = (0..setup.nodes.len()).filter(is_cut_off);
         let cli = self
             .run
             .guest_cli

@@ -10,9 +10,10 @@ use super::actions::{
     ARGUMENTS, Argument, GroupCall, GuestCall, LeaseCall, MapCall, NodeAction, StepAction,
 };
 use super::world::{
-    Credential, NodeSettings, PermanentFault, Protection, Subject, World, WorldSetup, WorldStep,
+    BootstrapList, Credential, NodeSettings, PermanentFault, Protection, Subject, World,
+    WorldSetup, WorldStep,
 };
-use super::{WorldKind, logs, traffic};
+use super::{WorldKind, creation, logs, traffic};
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
@@ -34,6 +35,15 @@ impl Dice {
     pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
+
+    /// Selects the bootstrap list of a world that does not concentrate on the creation of a group.
+    pub(super) fn usual_list(&mut self) -> BootstrapList {
+        if self.percent(15) {
+            BootstrapList::Empty
+        } else {
+            BootstrapList::OnePeer
+        }
+    }
 }
 
 /// Returns the world of `seed`, which also selects the number of nodes unless `nodes` is set.
@@ -46,6 +56,7 @@ pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> Worl
         WorldKind::Streams => &[Subject::Stream],
         WorldKind::Calls => &[Subject::Functions],
         WorldKind::Logs => &[Subject::Log],
+        WorldKind::Creation => return creation::generate(seed, nodes, dice),
     });
     if subject == Subject::Log {
         let setup = logs::steps::setup(nodes, dice);
@@ -119,7 +130,11 @@ fn setup(kind: WorldKind, subject: Subject, nodes: Option<usize>, dice: &mut Dic
         guest,
         latency_ms,
         has_jitter: latency_ms.is_some() && dice.percent(40),
-        uses_mdns: !must_exist && dice.percent(15),
+        bootstrap: if must_exist {
+            BootstrapList::OnePeer
+        } else {
+            dice.usual_list()
+        },
         is_diskless: !is_durable && dice.percent(60),
         has_small_disks: is_durable && subject == Subject::Map && dice.percent(10),
         has_lowered_limits: dice.percent(50),

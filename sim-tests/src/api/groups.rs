@@ -170,7 +170,7 @@ impl AppProcess {
         let call = self.begin(Method::Inspect, None);
         self.network.list_groups().await;
         // Each other node has the address of node 0 if that is its bootstrap peer.
-        if self.node == 0 || self.run.setup.uses_mdns {
+        if self.node == 0 || self.run.setup.uses_mdns() {
             return call.end(Ok::<_, Error>(()));
         }
         let peer = self.journal().peer_of(0);

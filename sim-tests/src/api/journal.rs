@@ -228,6 +228,13 @@ pub(super) struct FaultRecord {
     pub(super) period: Period,
 }
 
+impl FaultRecord {
+    /// Returns whether the node is unreachable although it is still running.
+    pub(super) const fn hides_node(&self) -> bool {
+        matches!(self.action, NodeAction::Partition | NodeAction::Freeze)
+    }
+}
+
 /// A generation whose deletion has been acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeletionRecord {
@@ -251,6 +258,8 @@ pub(super) struct Journal {
     pub(super) has_guest_groups: bool,
     /// The time at which the guest received its credentials.
     pub(super) admitted: Option<Stamp>,
+    /// The time at which the operator first ran a command after the last step.
+    pub(super) operated: Option<Stamp>,
     /// The time since which the group has worked on all nodes after the last step.
     pub(super) settled: Option<Stamp>,
     pub(super) map: MapRecords,

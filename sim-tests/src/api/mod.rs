@@ -1,11 +1,11 @@
 //! `api`: tiny generated applications, which call the public API in random orders.
 //!
-//! A *world* has one to four nodes, one feature, and up to 50 steps.
+//! A *world* has one to five nodes, one feature, and up to 50 steps.
 //!
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `world`, `actions` | A world as plain data, which can be shrunk, printed and saved |
-//! | `generator`, `traffic` | The world that a seed selects |
+//! | `generator`, `traffic`, `creation` | The world that a seed selects |
 //! | `engine`, `faults` | The script that runs the steps and injects the faults |
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
@@ -13,12 +13,13 @@
 //! | `operator` | The admin commands and `forget`, and their oracle |
 //! | `journal`, `context`, `reach` | What the application has seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
-//! | `excuses` | The failures that the oracles accept |
+//! | `excuses`, `splits` | The failures that the oracles accept |
 
 mod actions;
 mod audit;
 mod causes;
 mod context;
+mod creation;
 mod engine;
 mod excuses;
 mod faults;
@@ -35,6 +36,7 @@ mod minority;
 mod operator;
 mod process;
 mod reach;
+mod splits;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -53,6 +55,9 @@ use crate::{Excuse, Nodes, Options, Outcome, Scenario};
 
 /// The variable with the path of a saved world that every seed runs, instead of generating one.
 const WORLD_VARIABLE: &str = "SMALTI_WORLD";
+/// One of this many seeds of `api` is a world of creation, which simulates more time than the
+/// others. The number is prime, so that these worlds displace all other kinds equally.
+const CREATION_INTERVAL: u64 = 97;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WorldKind {
@@ -62,6 +67,7 @@ enum WorldKind {
     Streams,
     Calls,
     Logs,
+    Creation,
 }
 
 /// A scenario whose seeds take turns among some kinds of worlds.
@@ -126,6 +132,13 @@ pub static LOGS: Worlds = Worlds::new(
     "api-logs",
     "the worlds of `api` whose workers share the messages of a log",
     &[WorldKind::Logs],
+);
+
+/// The scenario `api-creation`.
+pub static CREATION: Worlds = Worlds::new(
+    "api-creation",
+    "the worlds of `api` that open a group together, or during a long partition",
+    &[WorldKind::Creation],
 );
 
 /// Returns the scenario that must detect a deliberate bug in the guarantees of its feature.
@@ -211,6 +224,7 @@ impl WorldKind {
             Self::Streams => traffic::actions_of(Subject::Stream),
             Self::Calls => traffic::actions_of(Subject::Functions),
             Self::Logs => logs::steps::actions(),
+            Self::Creation => Vec::new(),
             Self::Guest => GuestCall::ALL
                 .iter()
                 .copied()
@@ -225,6 +239,7 @@ impl WorldKind {
             Self::Streams => points.extend(streams::losses::COVERAGE),
             Self::Calls => points.extend(functions::model::COVERAGE),
             Self::Logs => points.extend(logs::model::COVERAGE),
+            Self::Creation => points.push(audit::OPERATOR_NEEDED),
             Self::Guest => points.extend([
                 guest::COMMAND_ACCEPTED,
                 guest::COMMAND_DENIED,
@@ -263,9 +278,18 @@ impl Scenario for Worlds {
     }
 
     fn coverage_points(&self) -> &'static [&'static str] {
-        let scenario = [&ALL, &COLLECTIONS, &LEASES, &GUEST, &STREAMS, &CALLS, &LOGS]
-            .into_iter()
-            .find(|it| it.name == self.name);
+        let scenario = [
+            &ALL,
+            &COLLECTIONS,
+            &LEASES,
+            &GUEST,
+            &STREAMS,
+            &CALLS,
+            &LOGS,
+            &CREATION,
+        ]
+        .into_iter()
+        .find(|it| it.name == self.name);
         scenario
             .expect("each scenario is a static")
             .coverage_points
@@ -293,13 +317,18 @@ impl Scenario for Worlds {
             [WorldKind::Streams] => &excuses::OF_STREAMS,
             [WorldKind::Calls] => &[excuses::CALL_FAULT],
             [WorldKind::Logs] => &[excuses::FAILOVER],
+            [WorldKind::Creation] => &excuses::OF_CREATION,
             [_] => &excuses::OF_GROUPS,
             _ => &excuses::ALL,
         }
     }
 
     fn run(&self, seed: u64, options: &Options) -> Outcome {
-        let kind = self.kinds[(seed % self.kinds.len() as u64) as usize];
+        let kind = if self.kinds.len() > 1 && seed % CREATION_INTERVAL == CREATION_INTERVAL - 1 {
+            WorldKind::Creation
+        } else {
+            self.kinds[(seed % self.kinds.len() as u64) as usize]
+        };
         let nodes = options.nodes.map(|_| options.nodes(self.nodes()) as usize);
         let mut world = match std::env::var_os(WORLD_VARIABLE) {
             Some(path) => World {

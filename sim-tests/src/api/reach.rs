@@ -22,7 +22,7 @@ impl Journal {
     pub(super) fn hides_peers(&self, process: ProcessIndex, period: Period) -> bool {
         let node = self.process(process).node;
         self.faults.iter().any(|fault| {
-            let is_of_bootstrap_peer = fault.node == 0 && node != 0 && !self.setup.uses_mdns;
+            let is_of_bootstrap_peer = fault.node == 0 && node != 0 && !self.setup.uses_mdns();
             let effect = fault.period.extended(FAILOVER + ANNOUNCE_INTERVAL);
             (fault.action != NodeAction::Shutdown || is_of_bootstrap_peer)
                 && effect.overlaps(period)
@@ -44,7 +44,7 @@ impl Journal {
         let process = self.process(process);
         let mut faults = self.faults.iter();
         process.node == 0
-            && !self.setup.uses_mdns
+            && !self.setup.uses_mdns()
             && at < process.started.plus(FAILOVER + ANNOUNCE_INTERVAL)
             && faults.any(|it| it.node == 0 && it.period.from < process.started)
     }

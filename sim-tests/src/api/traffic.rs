@@ -33,7 +33,7 @@ pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> 
             .percent(15)
             .then_some(if is_stream { 400_000 } else { 50_000 }),
         queue_limit: (is_stream && dice.percent(85)).then_some(limit),
-        uses_mdns: dice.percent(15),
+        bootstrap: dice.usual_list(),
         is_diskless: dice.percent(70),
         has_lowered_limits: dice.percent(30),
         uses_turmoil: dice.percent(10),

@@ -29,7 +29,7 @@ pub(super) struct World {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct WorldSetup {
     pub(super) subject: Subject,
-    /// The settings of each node. Node 0 is the bootstrap peer, and the last node may be the guest.
+    /// The settings of each node. The last node may be the guest.
     pub(super) nodes: Vec<NodeSettings>,
     pub(super) is_durable: bool,
     pub(super) protection: Protection,
@@ -44,7 +44,11 @@ pub(super) struct WorldSetup {
     pub(super) bandwidth: Option<u64>,
     /// The limit on the queues of each producer in bytes, or `None` for the default.
     pub(super) queue_limit: Option<usize>,
-    pub(super) uses_mdns: bool,
+    pub(super) bootstrap: BootstrapList,
+    /// The nodes that still reach each other if they are partitioned.
+    pub(super) far_side: BTreeSet<usize>,
+    /// Whether the far side is partitioned before its nodes have met the others.
+    pub(super) starts_partitioned: bool,
     /// Whether the nodes lack a data directory, so that their keys change at a restart.
     pub(super) is_diskless: bool,
     pub(super) has_small_disks: bool,
@@ -77,6 +81,21 @@ impl Subject {
     pub(super) const fn is_group(self) -> bool {
         !matches!(self, Self::Stream | Self::Functions | Self::Log)
     }
+}
+
+/// The bootstrap list of the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum BootstrapList {
+    /// The id and the address of node 0, which retains its key.
+    #[default]
+    OnePeer,
+    /// The id and the address of any running node, whose key changes at each start. The first
+    /// processes list node 0.
+    Contact,
+    /// The ids and the addresses of the first three nodes. All nodes retain their keys.
+    ThreePeers,
+    /// No list. The nodes find each other with mDNS.
+    Empty,
 }
 
 /// The settings in which one node differs from the others.
@@ -164,6 +183,31 @@ impl NodeSettings {
 }
 
 impl WorldSetup {
+    pub(super) fn uses_mdns(&self) -> bool {
+        self.bootstrap == BootstrapList::Empty
+    }
+
+    /// Returns whether the nodes choose their bootstrap peers themselves.
+    pub(super) const fn uses_seats(&self) -> bool {
+        matches!(
+            self.bootstrap,
+            BootstrapList::Empty | BootstrapList::Contact
+        )
+    }
+
+    /// Returns the number of listed nodes, which are the first ones. Without a list, node 0 counts.
+    pub(super) fn bootstrap_peers(&self) -> usize {
+        match self.bootstrap {
+            BootstrapList::ThreePeers => self.nodes.len().min(3),
+            _ => 1,
+        }
+    }
+
+    /// Returns whether two nodes still reach each other if they are partitioned.
+    pub(super) fn share_far_side(&self, first: usize, second: usize) -> bool {
+        self.far_side.contains(&first) && self.far_side.contains(&second)
+    }
+
     pub(super) fn is_guest(&self, node: usize) -> bool {
         self.guest.is_some() && node + 1 == self.nodes.len()
     }
@@ -262,7 +306,7 @@ impl World {
         let setup = &mut self.setup;
         filter.simplify(WorldPart::Dimension, 0, &mut setup.latency_ms);
         filter.simplify(WorldPart::Dimension, 1, &mut setup.has_jitter);
-        filter.simplify(WorldPart::Dimension, 2, &mut setup.uses_mdns);
+        filter.simplify(WorldPart::Dimension, 2, &mut setup.bootstrap);
         filter.simplify(WorldPart::Dimension, 3, &mut setup.is_diskless);
         filter.simplify(WorldPart::Dimension, 4, &mut setup.has_small_disks);
         filter.simplify(WorldPart::Dimension, 5, &mut setup.has_lowered_limits);
@@ -271,6 +315,7 @@ impl World {
         filter.simplify(WorldPart::Dimension, 8, &mut setup.has_slow_disks);
         filter.simplify(WorldPart::Dimension, 10, &mut setup.bandwidth);
         filter.simplify(WorldPart::Dimension, 11, &mut setup.queue_limit);
+        filter.simplify(WorldPart::Dimension, 12, &mut setup.starts_partitioned);
         if setup.guest.is_none() {
             filter.simplify(WorldPart::Dimension, 9, &mut setup.protection);
         }
@@ -286,6 +331,8 @@ impl World {
             settings
         });
         setup.nodes = settings.collect();
+        let far_side = setup.far_side.iter().copied();
+        setup.far_side = far_side.filter_map(renumber).collect();
         setup.lasting_fault = setup.lasting_fault.and_then(|fault| {
             let node = renumber(fault.node)?;
             Some(PermanentFault { node, ..fault })

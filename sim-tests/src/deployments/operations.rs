@@ -20,8 +20,6 @@ const SHRINK: Duration = Duration::from_secs(8);
 /// The maximum time until a successor (a new process with the same node name) has replaced the
 /// registration of a failed node.
 const SUCCESSION: Duration = Duration::from_secs(9);
-/// The time after which the registration of an in-memory group expires.
-const EXPIRY: Duration = Duration::from_secs(60);
 
 /// An operation on a deployment. Unless documented otherwise, a `Duration` field is the downtime of
 /// the affected hosts.
@@ -156,8 +154,8 @@ impl DeploymentChecker {
                     self.permit_loss(group, &shop.replicas());
                 }
                 Limits {
-                    memory: self
-                        .limit(self.recreation(planned.from, setup.has_disks) + setup.dns_cache),
+                    // A replica that shuts down leaves its in-memory groups.
+                    memory: self.recreation(planned.from, true, setup.dns_cache),
                     durable: self.limit(START_DELAY + RESTART + setup.dns_cache),
                 }
             }
@@ -209,21 +207,20 @@ impl DeploymentChecker {
         }
     }
 
-    /// Returns how long it may take to create a group again after all its members have failed
-    /// at time `began`.
-    fn recreation(&self, began: Duration, keys_survive: bool) -> Duration {
+    /// Returns the limit for creating an in-memory group again, after all its members have failed
+    /// at time `began`. Only a voter that is not known to have ended requires the operator.
+    fn recreation(&self, began: Duration, is_end_proved: bool, dns: Duration) -> Limit {
         let setup = self.setup();
         // A replica that loses its disk returns with a new key, and its old key remains registered.
         // The new process can end that registration early, but only if the nodes have names and the
         // process runs for at least `SUCCESSION`.
         let is_registered = |lost_at| !setup.has_names || began < lost_at + SUCCESSION;
         let has_stale_key = self.board.get().lost_disks_at.is_some_and(is_registered);
-        let expiry = if (setup.has_names || keys_survive) && !has_stale_key {
-            Duration::ZERO
-        } else {
-            EXPIRY
-        };
-        START_DELAY + RECOVERY + expiry.max(setup.bootstrap_wait())
+        let have_ended = (setup.has_names || is_end_proved) && !has_stale_key;
+        Limit {
+            remedy: (!have_ended).then_some(Remedy::Create),
+            ..self.limit(START_DELAY + RECOVERY + setup.bootstrap_wait() + dns)
+        }
     }
 
     async fn crash(&self, victims: &[String], downtime: Duration, loses_disks: bool) -> Limits {
@@ -254,7 +251,7 @@ impl DeploymentChecker {
         let keys_survive = setup.has_disks && !loses_disks;
         let memory = match stops_memory {
             false => failover,
-            true if are_all => self.limit(self.recreation(failover.from, keys_survive) + dns),
+            true if are_all => self.recreation(failover.from, keys_survive, dns),
             true if setup.has_names || keys_survive => self.limit(START_DELAY + RECOVERY + dns),
             true => self.with_operator(Remedy::Recover),
         };
@@ -263,8 +260,8 @@ impl DeploymentChecker {
             true if !loses_disks => self.limit(START_DELAY + RESTART),
             // The group is created automatically if no bootstrap peer remembers it.
             true if are_all => Limit {
-                outage: self.recreation(failover.from, false) + dns,
-                ..self.with_operator(Remedy::Create)
+                remedy: Some(Remedy::Create),
+                ..self.recreation(failover.from, false, dns)
             },
             true => self.with_operator(Remedy::Recover),
         };
@@ -302,14 +299,8 @@ impl DeploymentChecker {
         self.shop.ready().await.map_err(|error| error.to_string())?;
         self.sleep(RECOVERY).await;
         self.control.repair_all();
-        let durable = Limit {
-            remedy: Some(Remedy::Resolve),
-            ..planned
-        };
-        Ok(Limits {
-            memory: planned,
-            durable,
-        })
+        let remedy = Some(Remedy::Resolve);
+        Ok(Limit { remedy, ..planned }.into())
     }
 
     async fn leave_while_one_is_down(&self) -> Result<Limits, String> {

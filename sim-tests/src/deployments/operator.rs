@@ -8,6 +8,7 @@ use smalti_core::groups::GroupStatus;
 
 use super::app::group_name;
 use super::cluster::DeploymentChecker;
+use crate::remedies::reported_commands;
 
 /// An operator command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,24 +61,38 @@ impl DeploymentChecker {
         }
     }
 
-    /// Returns the operator command that the status of `group` calls for, or `None` if no command
-    /// is needed or `permitted` does not allow it.
+    /// Returns the status of `group` on each replica that reports the command of `remedy`.
+    fn reporting(&self, group: usize, remedy: Remedy) -> Vec<(String, GroupStatus)> {
+        let command = format!("{remedy:?}").to_lowercase();
+        let name = group_name(group);
+        let mut statuses = self.statuses(group);
+        statuses.retain(|(host, _)| {
+            let metrics = self.board.get().processes[host].network.metrics().read();
+            let groups = metrics.groups.iter().filter(|it| *it.name == name);
+            let mut reasons = groups.filter_map(|it| it.unavailable.as_ref());
+            reasons.any(|reason| reported_commands(reason).contains(&command))
+        });
+        statuses
+    }
+
+    /// Returns the command that the replicas report for `group`, or `None` if they report none or
+    /// `permitted` does not allow it.
     pub(super) fn required(&self, group: usize, permitted: Remedy) -> Option<Remedy> {
         let statuses = self.statuses(group);
         let statuses = || statuses.iter().map(|(_, status)| status);
-        let is_stranded = |status: &GroupStatus| {
-            let is_elsewhere =
-                |it: &GroupStatus| it.is_online && it.generation != status.generation;
-            status.quorum_lost.is_some() && statuses().any(is_elsewhere)
+        let is_stranded = |(_, status): &(String, GroupStatus)| {
+            statuses().any(|it| it.is_online && it.generation != status.generation)
         };
-        let is_required = match permitted {
-            Remedy::Recover => statuses().any(|status| status.quorum_lost.is_some()),
-            Remedy::Create | Remedy::Restore => statuses().all(|status| status.waiting.is_some()),
-            // A conflict can be resolved only if both generations have a leader. Here, too few of
-            // the old disks have returned for the old generation to elect one.
-            Remedy::Resolve if statuses().any(is_stranded) => return Some(Remedy::Recover),
-            Remedy::Resolve => statuses().any(|status| status.conflict.is_some()),
-        };
+        // A conflict can be resolved only if both generations have a leader. Here, too few of the
+        // old disks have returned for the old generation to elect one.
+        if permitted == Remedy::Resolve
+            && (self.reporting(group, Remedy::Recover).iter()).any(is_stranded)
+        {
+            return Some(Remedy::Recover);
+        }
+        let creates = matches!(permitted, Remedy::Create | Remedy::Restore);
+        let is_required = !self.reporting(group, permitted).is_empty()
+            && (!creates || statuses().all(|status| status.waiting.is_some()));
         is_required.then_some(permitted)
     }
 
@@ -87,10 +102,9 @@ impl DeploymentChecker {
         tracing::info!(group, ?remedy, "operator runs a command");
         self.board.get().groups[group].was_forced = true;
         let backup = self.board.get().groups[group].backup.clone();
-        let statuses = self.statuses(group).into_iter();
-        let best = statuses
-            .max_by_key(|(_, it)| (it.conflict.is_some(), it.quorum_lost.is_some(), it.applied));
-        let (host, status) = best.ok_or("no replica is running")?;
+        let statuses = self.reporting(group, remedy).into_iter();
+        let best = statuses.max_by_key(|(_, it)| it.applied);
+        let (host, status) = best.ok_or("no replica reports the command")?;
         let result = self.on(
             &host,
             group,

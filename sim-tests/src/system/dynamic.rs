@@ -76,7 +76,7 @@ pub(super) struct DynamicGroups {
     /// Whether the other listed servers have had the time to complete their first sync, and have
     /// not lost their state since. The removal of a listed server then excuses nothing.
     have_synced: Cell<bool>,
-    /// Whether no group can be created until an operator has corrected the bootstrap list (W2).
+    /// Whether no group can be created until an operator has corrected the bootstrap list.
     is_creation_blocked: Cell<bool>,
 }
 

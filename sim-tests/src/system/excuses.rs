@@ -55,7 +55,7 @@ pub(super) const LOST_COPIES: Excuse = Excuse {
 };
 
 pub(super) const STRANDED_READER: Excuse = Excuse {
-    name: "the operator restarted a reader without a quorum",
+    name: "the operator moved a reader to a new generation",
     basis: "assumption 4, and a lost majority that cannot be proved",
     out_of: None,
     limit_ppm: 10_000,

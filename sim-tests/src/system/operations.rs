@@ -12,8 +12,8 @@ use smalti_core::groups::{GroupCredentials, GroupKey, Unavailable};
 use smalti_core::monitoring::GroupMetrics;
 use smalti_sim::rng::{Streams, below, between, chance};
 use smalti_sim::{
-    AppResult, Control, NotReady, Orchestrator, Phase, Replica, Workload, operation_enabled,
-    reached, sleep, wait_for_phase,
+    AppResult, Control, NotReady, Orchestrator, Replica, Workload, operation_enabled, reached,
+    sleep,
 };
 
 use super::dynamic::Stage;
@@ -22,6 +22,7 @@ use super::run::{SystemRun, host_index, server_index};
 use super::setup::{SystemSetup, pick};
 use super::workloads::{Feature, MACHINE};
 use super::{READER, SECOND, SERVERS, zone_of};
+use crate::remedies::reported_operation;
 
 const OPERATIONS_MAX: u64 = 3;
 /// The time for which the operator waits for an automatic recovery. It exceeds the DNS TTL.
@@ -178,7 +179,7 @@ impl DeploymentOperations {
     }
 
     /// Waits until the servers are ready. The creation of a group that has lost all of its members
-    /// can outlast one progress deadline, because its registration must expire first.
+    /// can outlast one progress deadline, because `smalti group create` is refused for 60 s.
     async fn ready_again(&self, servers: &Orchestrator) -> Result<(), NotReady> {
         match servers.ready().await {
             Err(_) if self.may_need_operator() => servers.ready().await,
@@ -243,11 +244,13 @@ impl Workload for DeploymentOperations {
         if !run.contract().is_settled() {
             return Err(format!("the servers do not stay healthy: {:?}", run.dynamic).into());
         }
-        // The operator stops in the final phase, so it must restart a stranded reader before that.
-        let is_stranded = || run.reader_lacks_quorum.get() && run.contract().has_lost_successor();
+        // The final checks include the reader.
+        let is_stranded = || run.is_reader_stranded.get() && run.contract().may_have_conflict();
+        let deadline = control.elapsed() + OPERATOR_DELAY;
+        let is_over = || !is_stranded() || control.elapsed() >= deadline;
+        control.wait_until(is_over).await;
         if is_stranded() {
-            control.wait_until(|| !is_stranded()).await;
-            control.deployment(super::READERS).ready().await?;
+            return Err("the reported command does not end the wait of the reader".into());
         }
         Ok(())
     }
@@ -257,19 +260,28 @@ impl Workload for DeploymentOperations {
 pub(super) struct OperatorCommand(PeerId, GroupCredentials, Operation);
 
 impl OperatorCommand {
+    /// Returns the command for the member of `group` on `network`.
+    fn new(run: &SystemRun, network: &Network, group: &GroupMetrics, operation: Operation) -> Self {
+        let credentials = match &*group.name {
+            MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
+            name => CollectionConfig::default().credentials(name, group.group),
+        };
+        let credentials = run.setup.access.operator(credentials);
+        Self(network.local().id(), credentials, operation)
+    }
+
     fn created_group(&self) -> Option<GroupId> {
         (self.2 == Operation::Create).then(|| self.1.group())
     }
 }
 
-/// Acts as the operator, if the faults are among those that require one. The operator applies the
-/// remedy that the metrics of a node name, and removes the abandoned groups that are unavailable.
+/// Acts as the operator, if the faults are among those that require one. The operator runs the
+/// command that a node reports, and removes the abandoned groups that are unavailable.
 pub(super) async fn run_operator(
     run: &SystemRun,
     network: &Network,
     replica: &Replica,
 ) -> Infallible {
-    wait_for_phase(Phase::Healed).await;
     let local = network.local().id();
     loop {
         sleep(SECOND).await;
@@ -293,7 +305,7 @@ pub(super) async fn run_operator(
         }
         let may_be_needed = run.epoch().is_none() || run.contract().was_majority_damaged();
         if run.has_operator.get() && run.roll(10) == 0 {
-            let is_allowed = || may_be_needed && is_justified(run);
+            let is_allowed = |operation| may_be_needed && is_justified(run, operation);
             for remedy in remedies(run, network, is_allowed) {
                 let mut queued = run.remedies.borrow_mut();
                 // The operator would split a group by creating it on two nodes simultaneously.
@@ -306,44 +318,52 @@ pub(super) async fn run_operator(
     }
 }
 
-/// Returns whether a group on this node reports that it has lost its quorum.
-pub(super) fn lacks_quorum(network: &Network) -> bool {
-    let mut groups = network.metrics().read().groups.into_iter();
-    groups.any(|group| matches!(group.unavailable, Some(Unavailable::QuorumLost(_))))
-}
-
-/// Restarts the reader if it cannot prove that its generation has ended, as the book instructs.
-pub(super) async fn restart_stranded_reader(run: &SystemRun, control: &Control) -> Infallible {
-    loop {
-        let is_stranded = || run.contract().may_strand_reader() && run.reader_lacks_quorum.take();
-        control.wait_until(is_stranded).await;
-        reached(STRANDED_READER.name);
-        let readers = control.deployment(super::READERS);
-        readers.kill(READER);
-        readers.start(READER);
+/// Queues the command that the reader reports for a generation that has been replaced. This does
+/// not wait for the end of all faults, because the reads on that node fail in the meantime.
+pub(super) fn resolve_stranded_reader(run: &SystemRun, network: &Network) {
+    run.is_reader_stranded.set(false);
+    for group in network.metrics().read().groups {
+        let operation = group.unavailable.as_ref().and_then(reported_operation);
+        let Some(operation @ Operation::Resolve(_)) = operation else {
+            continue;
+        };
+        run.is_reader_stranded.set(true);
+        if run.contract().may_strand_reader() {
+            reached(STRANDED_READER.name);
+            let command = OperatorCommand::new(run, network, &group, operation);
+            run.remedies.borrow_mut().push(command);
+        }
     }
 }
 
-fn is_justified(run: &SystemRun) -> bool {
+fn is_justified(run: &SystemRun, operation: Operation) -> bool {
     let mut contract = run.contract();
     if contract.was_majority_damaged() {
         contract.permit_loss();
     }
     contract.may_need_operator()
+        || match operation {
+            // Servers without their state wait for every listed peer.
+            Operation::Create => run.dynamic.lacks_listed_server.get(),
+            Operation::Resolve(_) => contract.may_have_conflict(),
+            _ => false,
+        }
 }
 
 /// Returns the command that removes a group of which nothing is required, or prepares its removal.
-const fn removal(group: &GroupMetrics, reason: &Unavailable) -> Operation {
+fn removal(group: &GroupMetrics, reason: &Unavailable) -> Operation {
     let status = &group.status;
     let is_stranded = status.quorum_lost.is_some();
     match reason {
         _ if status.flags.is_suspended || (is_stranded && status.flags.is_passive) => {
             Operation::Forget
         }
-        _ if is_stranded => Operation::Recover,
-        Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
-        Unavailable::Forming(_) => Operation::Create,
-        _ => Operation::Delete,
+        Unavailable::Forming(_) if !is_stranded => Operation::Create,
+        _ => match reported_operation(reason) {
+            Some(resolve @ Operation::Resolve(_)) => resolve,
+            _ if is_stranded => Operation::Recover,
+            _ => Operation::Delete,
+        },
     }
 }
 
@@ -351,7 +371,7 @@ const fn removal(group: &GroupMetrics, reason: &Unavailable) -> Operation {
 fn remedies(
     run: &SystemRun,
     network: &Network,
-    is_allowed: impl Fn() -> bool,
+    is_allowed: impl Fn(Operation) -> bool,
 ) -> impl Iterator<Item = OperatorCommand> {
     let groups = network.metrics().read().groups.into_iter();
     groups.filter_map(move |group| {
@@ -363,28 +383,14 @@ fn remedies(
                 Operation::Forget
             }
             _ if stage.is_some_and(|it| it != Stage::Established) => return None,
-            Unavailable::QuorumLost(_) => Operation::Recover,
-            Unavailable::Conflict(conflict) => Operation::Resolve(conflict.active),
-            Unavailable::Forming(_) => Operation::Create,
+            // A suspended member refers to the book, which has these commands.
             Unavailable::Suspended if group.status.generation.is_none() => Operation::Create,
             Unavailable::Suspended if group.status.quorum_lost.is_some() => Operation::Recover,
-            Unavailable::MissingEvents(offsets) => Operation::DeclareEventsLost {
-                first: offsets.start,
-                end: offsets.end,
-            },
-            _ => return None,
+            reason => reported_operation(&reason)?,
         };
-        if stage.is_none_or(|it| it == Stage::Established) && !is_allowed() {
+        if stage.is_none_or(|it| it == Stage::Established) && !is_allowed(operation) {
             return None;
         }
-        let credentials = match &*group.name {
-            MACHINE => GroupCredentials::new(group.group).with_key(GroupKey::named(MACHINE)),
-            name => CollectionConfig::default().credentials(name, group.group),
-        };
-        Some(OperatorCommand(
-            network.local().id(),
-            run.setup.access.operator(credentials),
-            operation,
-        ))
+        Some(OperatorCommand::new(run, network, &group, operation))
     })
 }

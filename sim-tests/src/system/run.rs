@@ -20,7 +20,7 @@ use super::attempts::AttemptLedger;
 use super::contract::{Contract, Epoch, Probed};
 use super::dynamic::DynamicGroups;
 use super::excuses::{NO_MAJORITY, count_operation};
-use super::operations::{OperatorCommand, lacks_quorum, restart_stranded_reader};
+use super::operations::{OperatorCommand, resolve_stranded_reader};
 use super::paths::LossyPath;
 use super::setup::SystemSetup;
 use super::{HOSTS_MAX, SECOND, SERVERS};
@@ -56,8 +56,8 @@ pub(super) struct SharedRun {
     writers: RefCell<BTreeSet<(&'static str, String)>>,
     /// Whether the operator has begun to repair the groups.
     pub(super) has_operator: Cell<bool>,
-    /// Whether the reader has just reported that a group has lost its quorum.
-    pub(super) reader_lacks_quorum: Cell<bool>,
+    /// Whether the reader has just reported that a group needs `smalti group resolve`.
+    pub(super) is_reader_stranded: Cell<bool>,
     /// The commands that the operator has not sent yet.
     pub(super) remedies: RefCell<Vec<OperatorCommand>>,
     /// Whether the deployment has ever had other servers than the initial ones.
@@ -133,7 +133,7 @@ impl SystemRun {
             counter: Cell::new(0),
             writers: RefCell::default(),
             has_operator: Cell::new(false),
-            reader_lacks_quorum: Cell::new(false),
+            is_reader_stranded: Cell::new(false),
             has_new_hosts: Cell::new(false),
             revision: Cell::new(0),
             setup,
@@ -268,7 +268,7 @@ impl SystemRun {
                     self.contract().record_peer(host);
                 }
             } else if replica.name() == super::READER {
-                self.reader_lacks_quorum.set(lacks_quorum(network));
+                resolve_stranded_reader(self, network);
             }
         }
     }
@@ -313,10 +313,7 @@ impl SystemRun {
             }
             phase() == Phase::Check
         };
-        smalti_core::select! {
-            () = control.wait_until(has_ended) => {},
-            never = restart_stranded_reader(&self, control) => match never {},
-        }
+        control.wait_until(has_ended).await;
     }
 
     /// Waits until all servers are healthy, and then until `is_met` returns `true`.

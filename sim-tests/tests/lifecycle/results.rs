@@ -196,11 +196,8 @@ fn first_start_with_a_single_bootstrap_peer() {
 
 #[test]
 fn first_start_while_a_listed_peer_is_missing() {
-    let expected = [
-        within(START + seconds(61)),
-        within(seconds(1)).after(Remedy::Create),
-    ];
-    for (setup, expected) in both().into_iter().zip(expected) {
+    let expected = within(seconds(1)).after(Remedy::Create);
+    for setup in both() {
         let setup = DeploymentSetup {
             layout: Layout::List,
             ..setup
@@ -326,11 +323,10 @@ fn a_single_bootstrap_peer_is_replaced_while_a_new_node_starts() {
 
 #[test]
 fn nodes_without_a_list_start_while_the_first_is_partitioned() {
-    let split = within(PLANNED).losing(Loss::LosingSide);
-    for (setup, expected) in both()
-        .into_iter()
-        .zip([split, split.after(Remedy::Resolve)])
-    {
+    let expected = within(PLANNED)
+        .losing(Loss::LosingSide)
+        .after(Remedy::Resolve);
+    for setup in both() {
         let setup = DeploymentSetup {
             layout: Layout::Mdns,
             intervention_delay: seconds(30),
@@ -442,13 +438,14 @@ fn all_nodes_of_an_in_memory_group_restart() {
         kill_all,
     );
     let title = "All are killed, the bootstrap peer survives, no names";
-    row(title, &unnamed(single), empty(seconds(60)), kill_all);
+    let created = empty(seconds(1)).after(Remedy::Create);
+    row(title, &unnamed(single), created, kill_all);
 }
 
 #[test]
 fn one_node_stays_away_after_a_full_restart() {
     let expected = [
-        within(START + seconds(61)).losing(Loss::All),
+        within(seconds(1)).losing(Loss::All).after(Remedy::Create),
         // The two voters first look for a newer generation, for 3 s.
         within(START + seconds(6)),
     ];
@@ -469,7 +466,7 @@ fn one_node_stays_away_after_a_full_restart() {
                 }
                 cluster.sleep(seconds(5)).await;
                 cluster.shop.scale_to(2).await;
-                cluster.check(cluster.limit(seconds(90))).await
+                cluster.check(operator(cluster, Remedy::Create)).await
             },
         );
     }

@@ -11,7 +11,7 @@ use smalti_sim::time::SimTime;
 
 use crate::api::excuses::Finding;
 use crate::api::journal::{
-    CallIndex, CallRecord, CallResult, Journal, Method, ProcessIndex, Stamp,
+    CallIndex, CallRecord, CallResult, HandleRole, Journal, Method, ProcessIndex, Stamp,
 };
 use crate::api::world::Credential;
 
@@ -182,7 +182,7 @@ impl Journal {
         self.map.insertions.push(new);
     }
 
-    /// Checks the map, and returns a finding for each generation.
+    /// Checks the map, and returns the findings for its generations and calls.
     pub(in crate::api) fn check_map(&self) -> Vec<Finding> {
         let mut findings = vec![self.check_sightings().map(|()| None)];
         let mut served: Vec<&CallRecord> = self
@@ -206,6 +206,8 @@ impl Journal {
                 );
                 findings.push(self.excuse_loss(call.period).map(Some).ok_or(violation));
             }
+            findings.push(self.check_single_generation(&served[..position], call));
+            findings.push(self.check_retention(&served[..position], call));
             if !generations.contains(&generation) {
                 generations.push(generation);
                 let previous = served[..position].iter().max_by_key(|it| it.period.from);
@@ -213,6 +215,51 @@ impl Journal {
             }
         }
         findings
+    }
+
+    /// Checks that no other generation has acknowledged a write between `call` and an earlier write
+    /// of its generation.
+    fn check_single_generation(&self, earlier: &[&CallRecord], call: &CallRecord) -> Finding {
+        let mut writes = earlier.iter().filter(|it| is_write(it));
+        let Some(first) = writes.find(|it| generation_of(it) == generation_of(call)) else {
+            return Ok(None);
+        };
+        let between = first.period.until.until(call.period.from);
+        let is_rival = |it: &&&CallRecord| {
+            generation_of(it) != generation_of(call) && between.contains(it.period)
+        };
+        let Some(rival) = writes.find(is_rival).filter(|_| is_write(call)) else {
+            return Ok(None);
+        };
+        let excuse = self.excuse_split_brain(first.period.from.until(call.period.until));
+        excuse.map(Some).ok_or_else(|| {
+            let [rival, call] = [rival, call].map(|it| self.describe(it));
+            format!("two generations acknowledge writes in turn: {rival}; {call}")
+        })
+    }
+
+    /// Checks that the member of `call` has not left a generation in which it has acknowledged a
+    /// write, unless copies were lost or the operator has chosen another generation.
+    fn check_retention(&self, earlier: &[&CallRecord], call: &CallRecord) -> Finding {
+        let is_member = |it| self.handle(it).role != HandleRole::Client;
+        let mut writes = earlier.iter().filter(|it| is_write(it));
+        let write = writes.rfind(|it| it.handle == call.handle && it.handle.is_some_and(is_member));
+        let Some(write) = write.filter(|it| generation_of(it) != generation_of(call)) else {
+            return Ok(None);
+        };
+        let period = write.period.from.until(call.period.until);
+        let is_chosen = self.operated.is_some_and(|at| at < period.until);
+        if is_chosen
+            || !self.has_writer(write.period.until.until(period.until))
+            || self.first_deletion(period).is_some()
+            || self.excuse_lost_copies(period).is_some()
+        {
+            return Ok(None);
+        }
+        let [write, call] = [write, call].map(|it| self.describe(it));
+        Err(format!(
+            "a member discards an acknowledged write without an operator: {write}; {call}"
+        ))
     }
 
     /// Returns whether a call of the guest cannot have reached the group of the members.
@@ -225,11 +272,8 @@ impl Journal {
     fn may_yield_to_unconfirmed(&self, call: &CallRecord) -> bool {
         let mut results = self.calls.iter().filter(|it| it.version.is_some());
         let first = results.clone().map(|it| it.period.until).min();
-        let is_write = |it: &CallRecord| {
-            matches!(it.method, Method::Write | Method::Removal)
-                && generation_of(it) == generation_of(call)
-        };
-        self.faults.iter().any(|it| Some(it.period.from) < first) && !results.any(is_write)
+        let is_own = |it: &CallRecord| is_write(it) && generation_of(it) == generation_of(call);
+        self.faults.iter().any(|it| Some(it.period.from) < first) && !results.any(is_own)
     }
 
     /// Checks a generation whose first result was returned by `first`. `previous` is the latest
@@ -383,4 +427,8 @@ impl Journal {
 
 fn generation_of(call: &CallRecord) -> Option<Generation> {
     call.version.map(|version| version.generation)
+}
+
+const fn is_write(call: &CallRecord) -> bool {
+    matches!(call.method, Method::Write | Method::Removal)
 }

@@ -227,7 +227,7 @@ impl ObservedPair<'_> {
         let has_local_consumer = consumers
             .any(|it| it.process == self.producer.process && it.period.from < message.period.until);
         let is_searching =
-            self.journal.setup.uses_mdns && message.period.from < process.started.plus(DISCOVERY);
+            self.journal.setup.uses_mdns() && message.period.from < process.started.plus(DISCOVERY);
         (is_searching
             || self
                 .journal

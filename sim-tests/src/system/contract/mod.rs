@@ -177,6 +177,8 @@ pub(super) struct Contract {
     losses: u32,
     is_loss_permitted: bool,
     may_need_operator: bool,
+    /// Whether a running host has been unreachable, so that two generations may have been active.
+    has_hidden_host: bool,
     /// Whether a server was removed after a majority of the in-memory copies had been lost.
     has_lost_successor: bool,
     /// Whether a majority of the voters may have been damaged or lost at the same time.
@@ -226,17 +228,19 @@ impl Contract {
         self.may_need_operator
     }
 
-    pub(super) const fn has_lost_successor(&self) -> bool {
-        self.has_lost_successor
+    /// Returns whether a member may hold writes that a later generation lacks. Crashes and
+    /// restarts alone leave no such member.
+    pub(super) const fn may_have_conflict(&self) -> bool {
+        self.losses > 0 && (self.has_hidden_host || self.has_lost_successor)
     }
 
-    /// Returns whether a reader that still lacks a quorum may have missed the servers that
-    /// restarted under the names of its voters. It then has no proof, and requires an operator.
+    /// Returns whether a reader that still reports a command may be sealed, or may have missed the
+    /// servers that restarted under the names of its voters. It then requires an operator.
     pub(super) fn may_strand_reader(&self) -> bool {
         // The reader first gets time for a proof, but the operator acts while the faults still
         // excuse its failed reads.
         let is_over = |at| at + OUTAGE_MAX / 2 < self.now;
-        self.has_lost_successor && self.latest_fault().is_some_and(is_over)
+        self.may_have_conflict() && self.latest_fault().is_some_and(is_over)
     }
 
     /// Returns whether damage may have stopped a group, although no loss is permitted yet.
@@ -408,10 +412,12 @@ impl Contract {
             Fault::Buggify(is_on) => self.is_buggified = *is_on,
             Fault::Path(from, to, links) => self.record_path([*from, *to], links),
             Fault::Drift(..) => self.has_drift = true,
+            Fault::Pause(_) => self.has_hidden_host = true,
             Fault::Jump(_, micros) => {
                 self.clock_steps += Duration::from_micros(micros.unsigned_abs());
             }
             Fault::Partition(left, right) | Fault::PartitionOneWay(left, right) => {
+                self.has_hidden_host = true;
                 self.partitions.push([left.clone(), right.clone()]);
             }
             Fault::EndPartition(left, right) | Fault::EndPartitionOneWay(left, right) => {
