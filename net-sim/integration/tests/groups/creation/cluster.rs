@@ -75,6 +75,7 @@ impl ManualCluster {
         let test = Rc::new(test);
         let of_script = cluster.clone();
         let mut simulation = Simulation::new(seed)
+            .without_bootstrap()
             .without_tokio_timers()
             .with_production_settings()
             .duration(1_000 * SECOND)
