@@ -281,6 +281,9 @@ impl GroupReport {
         if version >= WireVersion::V18 {
             return;
         }
+        if let Some(Unavailable::CreatedAgain { missing, .. }) = &self.unavailable {
+            self.unavailable = Some(Unavailable::QuorumLost(missing.clone()));
+        }
         if let Some(Unavailable::Forming(Some(waiting @ Waiting::MissingVoters(_)))) =
             &mut self.unavailable
         {

@@ -364,6 +364,9 @@ pub(crate) enum GroupCommand {
     /// member writes none. It also leaves a sealed generation if it restarts, and then loses its
     /// copy. `smalti inspect` shows both generations.
     ///
+    /// If an in-memory group was created again, the command makes the members of the earlier
+    /// generation discard their copies and join the current one.
+    ///
     /// Example: smalti group resolve log:orders --keep 4be1c07a52
     Resolve {
         #[command(flatten)]

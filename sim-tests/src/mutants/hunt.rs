@@ -316,6 +316,9 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // still detects the failed leader soon.
         | Mutant::SuspectedLeaderIgnored
         | Mutant::RecoveryUnconfirmed
+        | Mutant::ConfirmedWithOneCopy
+        | Mutant::StaleCopyRecovered
+        | Mutant::StaleCopyOutranks
         | Mutant::CreationUnconfirmed
         | Mutant::FirstSyncSkipped
         | Mutant::ColdWaitSkipped

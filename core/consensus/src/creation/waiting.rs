@@ -10,6 +10,8 @@ use smalti_base::wire::bounded_list;
 
 use super::messages::NAMED_MAX;
 use crate::entries::Difference;
+use crate::ids::Generation;
+use crate::messages::MEMBERS_MAX;
 
 /// The reason why a node can neither join a group nor create it.
 ///
@@ -69,6 +71,15 @@ pub enum Waiting {
     MissingVoters(
         #[serde(deserialize_with = "bounded_list::shared::<_, _, NAMED_MAX>")] Arc<[PeerId]>,
     ),
+    /// The in-memory group was created again, and this node has a copy of an earlier generation.
+    /// `resolve` discards the copy, after which the node's handles continue in `generation`.
+    CreatedAgain {
+        /// The current generation.
+        generation: Generation,
+        /// The unreachable members of the earlier generation. Empty if all of them have ended.
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
+        missing: Arc<[PeerId]>,
+    },
 }
 
 impl Waiting {
@@ -162,6 +173,28 @@ impl fmt::Display for Waiting {
                 "the registration table of bootstrap peer {} is full; delete unused groups",
                 peer.short()
             ),
+            Self::CreatedAgain {
+                generation,
+                missing,
+            } => {
+                write!(
+                    f,
+                    "the group was created again as generation {generation}, and "
+                )?;
+                if missing.is_empty() {
+                    f.write_str("this node's voters have ended; ")?;
+                } else {
+                    let missing = ids(missing);
+                    write!(
+                        f,
+                        "this node cannot reach its voters{missing}; reconnect them, or "
+                    )?;
+                }
+                write!(
+                    f,
+                    "discard this node's copy with `smalti group resolve GROUP --keep {generation}`"
+                )
+            }
             Self::Incompatible(peer, difference) => {
                 write!(f, "node {} is in the group, and {difference}", peer.short())
             }

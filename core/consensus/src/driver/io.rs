@@ -115,6 +115,7 @@ pub enum Input {
     Recover,
     /// An operator keeps this generation of a [conflict](crate::driver::Status::conflict) and
     /// discards the other generation. Ignored if the generation to keep has no reachable leader.
+    /// A member with a [stale copy](crate::driver::Status::created_again) discards that copy.
     Resolve(Generation),
 }
 

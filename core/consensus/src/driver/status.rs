@@ -134,6 +134,9 @@ pub struct Status<'a> {
     /// The conflict between the member's generation and another one, if an operator must resolve
     /// it.
     pub conflict: Option<Conflict>,
+    /// The generation as which an in-memory group was created again, if this member has a stale
+    /// copy. [`Input::Resolve`](crate::driver::Input::Resolve) makes the member switch to it.
+    pub created_again: Option<Generation>,
     /// The latest index at which a voter has another state or other events than this member, unless
     /// a majority of the voters has agreed with this member since.
     pub diverged_at: Option<Index>,

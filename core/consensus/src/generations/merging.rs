@@ -40,7 +40,7 @@ pub(crate) struct ReleaseNeeded(pub(crate) u16);
 /// The state of merging with other generations.
 #[derive(Debug, Default)]
 pub(crate) struct MergeState {
-    /// The time at which a leader next requests the summaries of other generations.
+    /// The time at which this member next requests the summaries of other generations.
     request_at: Instant,
     /// The number of the last request. Each request goes to another member.
     round: u64,
@@ -120,9 +120,7 @@ impl MergeState {
             }
             return;
         }
-        if now >= self.request_at {
-            self.request_summaries(now, &mut scope.node.ctx);
-        }
+        self.request_summaries(now, &mut scope.node.ctx);
         let since = self.three_voters_since;
         let is_old = since.is_some_and(|since| now.since(since) >= ESTABLISHED_AFTER);
         if is_old && status.is_open() && !status.is_established() {
@@ -137,8 +135,11 @@ impl MergeState {
         }
     }
 
-    /// Requests a summary from one member of each other generation.
-    fn request_summaries(&mut self, now: Instant, ctx: &mut Context) {
+    /// Requests a summary from one member of each other generation, if a request is due.
+    pub(crate) fn request_summaries(&mut self, now: Instant, ctx: &mut Context) {
+        if now < self.request_at {
+            return;
+        }
         let others = members_of_other_generations(ctx);
         if others.is_empty() {
             return;

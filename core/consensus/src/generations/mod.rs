@@ -11,6 +11,7 @@
 //! | Merging two generations, and conflicts that need an operator | `merging` |
 //! | The seals under which a member may leave | `seals` |
 //! | Recovering from quorum loss | `recovery`, `recovery_probe` |
+//! | Yielding to a group that was created again | `stale_copy` |
 //! | Recognizing a restarted node by its name | `successors` |
 //! | Downloading the snapshot of another generation | `switching` |
 //!
@@ -21,6 +22,7 @@ mod merging;
 mod recovery;
 mod recovery_probe;
 mod seals;
+mod stale_copy;
 mod successors;
 mod switching;
 
@@ -30,6 +32,7 @@ pub(crate) use self::confirmation::GenerationConfirmation;
 pub(crate) use self::merging::{MergeState, ReleaseNeeded, admits_members};
 pub(crate) use self::recovery::{EmptyLog, RecoveryDecision, RecoveryState};
 pub(crate) use self::seals::on_seal_reported;
+pub(crate) use self::stale_copy::{StaleCopy, summary_for};
 pub(crate) use self::successors::reported_voters;
 pub(crate) use self::switching::{DownloadedSwitch, GenerationSwitch, SwitchReason};
 use crate::ids::Generation;

@@ -64,6 +64,20 @@ pub(crate) struct RecoveryState {
     needs_state_machine: bool,
     /// The decision to create the next generation in this turn.
     decided: Option<RecoveryDecision>,
+    /// Whether the last round has proved that the loss of the quorum is permanent.
+    is_proved: bool,
+    hold: RecoveryHold,
+}
+
+/// The reason why a member with a possibly [stale copy](super::stale_copy) does not recover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum RecoveryHold {
+    #[default]
+    None,
+    /// An unrelated generation is connected, and may have a quorum.
+    AwaitingSummary,
+    /// An unrelated generation has a quorum and writes. Only an operator can force a recovery.
+    Superseded,
 }
 
 /// A decision to create a generation that continues the current one.
@@ -139,6 +153,16 @@ impl RecoveryState {
 
     pub(crate) const fn needs_state_machine(&self) -> bool {
         self.needs_state_machine
+    }
+
+    /// Returns whether the loss of the quorum is proved, or `recover_after` or an operator has
+    /// declared it permanent.
+    pub(super) const fn is_loss_final(&self) -> bool {
+        self.is_proved || self.forced.is_some()
+    }
+
+    pub(super) const fn set_hold(&mut self, hold: RecoveryHold) {
+        self.hold = hold;
     }
 
     /// Takes the pending decision to create the next generation.
@@ -327,6 +351,7 @@ impl RecoveryState {
         match outcome {
             ProbeOutcome::Available => {
                 self.quorum_loss = None;
+                self.is_proved = false;
                 self.missing_peers.clear();
                 self.rounds = 0;
                 Ok(())
@@ -366,7 +391,10 @@ impl RecoveryState {
         let is_proved = survivors.is_proved() || mutant!(ctx.config, RecoveryWithoutProof);
         // Safety: any other log may lack entries that were acknowledged.
         let is_ours = survivors.candidate == ctx.me() || mutant!(ctx.config, RecoveryFromAnyLog);
-        let is_automatic = is_proved && recovers_automatically(&ctx.config);
+        self.is_proved = is_proved;
+        // Safety: the recovered generation would displace the younger one that has superseded it.
+        let is_held = self.hold != RecoveryHold::None;
+        let is_automatic = is_proved && recovers_automatically(&ctx.config) && !is_held;
         let is_due = is_automatic || self.forced.is_some();
         self.needs_state_machine |= is_ours && is_due && keeps_generation;
         let is_ours = is_ours && !keeps_generation;
@@ -374,6 +402,9 @@ impl RecoveryState {
             // The quorum is proved to be permanently lost, so this generation cannot continue. A
             // durable member keeps the writes that the recovered generation lacks in a backup.
             self.may_switch = true;
+            return Ok(());
+        }
+        if self.hold == RecoveryHold::AwaitingSummary {
             return Ok(());
         }
         if is_automatic && is_ours {
@@ -405,7 +436,10 @@ impl RecoveryState {
         let request = self.forced.filter(|it| scope.now < it.until);
         if request.is_some() && has_successor {
             self.may_switch = true;
-        } else if let Some(request) = request.filter(|_| is_ours) {
+        } else if let Some(request) = request
+            && is_ours
+            && (!is_held || request.cause == ForceReason::Operator)
+        {
             self.decided = Some(RecoveryDecision {
                 promise_digest: None,
                 by_operator: request.cause == ForceReason::Operator,

@@ -16,6 +16,7 @@ use super::GenerationScope;
 use super::merging::{MergeState, chosen_policy};
 use super::recovery::RecoveryState;
 use super::seals::seal_to_leave_by;
+use super::stale_copy::StaleCopy;
 use crate::config::Config;
 use crate::driver::StopReason;
 use crate::entries::{Ancestor, ConflictDecision, Seal, Summary};
@@ -45,18 +46,24 @@ pub(crate) enum SwitchReason {
     Recovered,
     /// This generation has been sealed.
     Sealed(Seal),
+    /// The group was created again, and this member's copy is stale.
+    CreatedAgain,
 }
 
 impl SwitchTarget {
     /// Returns whether the member may still switch to this target.
-    pub(crate) fn is_valid(&self, scope: &GenerationScope<'_>, recovery: &RecoveryState) -> bool {
+    pub(crate) fn is_valid(
+        &self,
+        scope: &GenerationScope<'_>,
+        recovery: &RecoveryState,
+        stale: &StaleCopy,
+    ) -> bool {
+        let peer = scope.node.ctx.peer(&self.source);
+        let has_source = peer.is_some_and(|peer| peer.generation == Some(self.generation));
         match self.reason {
             SwitchReason::Recovered => recovery.switch_target(scope).as_ref() == Some(self),
-            SwitchReason::Sealed(seal) => {
-                let peer = scope.node.ctx.peer(&self.source);
-                peer.is_some_and(|peer| peer.generation == Some(self.generation))
-                    && seal_to_leave_by(scope) == Some(seal)
-            }
+            SwitchReason::Sealed(seal) => has_source && seal_to_leave_by(scope) == Some(seal),
+            SwitchReason::CreatedAgain => has_source && stale.may_switch_to(self.generation),
         }
     }
 }
@@ -98,18 +105,20 @@ impl GenerationSwitch {
         scope: &GenerationScope<'_>,
         merging: &mut MergeState,
         recovery: &RecoveryState,
+        stale: &StaleCopy,
         is_canonical: bool,
     ) {
         if let Some((target, download)) = &self.download
             && download.has_sources()
             && !download.is_complete()
-            && target.is_valid(scope, recovery)
+            && target.is_valid(scope, recovery, stale)
         {
             return;
         }
         self.chunks.clear();
         let target = recovery.switch_target(scope);
         let target = target.or_else(|| merging.next_switch_target(scope));
+        let target = target.or_else(|| stale.switch_target(scope));
         self.download = target.map(|target| {
             let ctx = &scope.node.ctx;
             let source = target.source;
@@ -133,7 +142,7 @@ impl GenerationSwitch {
         let (peer, message) = download.poll_message()?;
         let above = match target.reason {
             SwitchReason::Sealed(seal) => Some(seal.summary),
-            SwitchReason::Recovered => None,
+            SwitchReason::Recovered | SwitchReason::CreatedAgain => None,
         };
         match message {
             Message::FetchManifest => {
@@ -163,7 +172,7 @@ impl GenerationSwitch {
             return;
         };
         match message {
-            Message::Manifest(None) if target.reason != SwitchReason::Recovered => {
+            Message::Manifest(None) if matches!(target.reason, SwitchReason::Sealed(_)) => {
                 self.download = None;
                 merging.record_failure(now, config);
             }
@@ -236,7 +245,7 @@ impl GenerationSwitch {
                 merging.record_refusal(now, &ctx.config);
                 return Ok(None);
             }
-            SwitchReason::Sealed(_) => None,
+            SwitchReason::Sealed(_) | SwitchReason::CreatedAgain => None,
         };
         Ok(Some(DownloadedSwitch {
             target,

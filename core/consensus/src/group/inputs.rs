@@ -106,7 +106,9 @@ impl GroupMachine {
             Input::Read(id, timeout) => self.read(now, id, timeout),
 
             Input::Create(creation) => self.create(now, creation),
-            Input::Confirm(generation) => self.with_member(|it, _| it.confirm(generation)),
+            Input::Confirm(generation) => {
+                self.with_member(|member, node| member.confirm(now, &node.ctx, generation));
+            }
             Input::Deleted(deletions) => record_deletions(&mut node.ctx, &deletions),
             Input::DeleteBy(deadline) => node.deletion.start(now, deadline),
             Input::RewriteRecord if node.ctx.generation().is_none() => self.stop_deleted(),

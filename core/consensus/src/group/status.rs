@@ -81,6 +81,7 @@ impl GroupMachine {
             release: replica.rules().release,
             phase: replica.conflict_state().phase(),
             conflict: None,
+            created_again: None,
             diverged_at: None,
             quorum_loss: None,
             missing_peers: &NO_PEERS,

@@ -184,9 +184,9 @@ impl GroupMember {
     // ---- Operators and the bootstrap quorum ----
 
     /// Records that `generation` may accept commands.
-    pub(crate) fn confirm(&mut self, generation: Generation) {
+    pub(crate) fn confirm(&mut self, now: Instant, ctx: &Context, generation: Generation) {
         if self.generation == generation {
-            self.confirmation = GenerationConfirmation::Received;
+            self.confirmation = GenerationConfirmation::received(now, &ctx.config);
         }
     }
 
@@ -197,6 +197,7 @@ impl GroupMember {
     }
 
     pub(crate) fn resolve(&mut self, now: Instant, node: &mut LocalNode, keep: Generation) {
+        self.stale.resolve(keep);
         self.merging.resolve(&mut scope!(self, now, node), keep);
     }
 
@@ -394,6 +395,12 @@ impl GroupMember {
             }
             Merge::Summary { round, summary } => {
                 let scope = &mut scope!(self, now, node);
+                if self
+                    .stale
+                    .on_summary(scope, self.confirmation, from, &summary)
+                {
+                    return;
+                }
                 if let Err(ReleaseNeeded(release)) = self.merging.on_summary(scope, round, summary)
                 {
                     let applied = self.applier.applied();

@@ -63,7 +63,8 @@ use crate::context::Context;
 use crate::driver::{Claim, Redundancy, Registration, Status, StopReason};
 use crate::entries::{Deletions, Entry, Payload};
 use crate::generations::{
-    EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, reported_voters,
+    EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, StaleCopy,
+    reported_voters,
 };
 use crate::ids::{Generation, Index, Member};
 use crate::limits::{DiskLevel, TurnRequest};
@@ -132,6 +133,7 @@ pub(crate) struct GroupMember {
     confirmation: GenerationConfirmation,
     merging: MergeState,
     recovery: RecoveryState,
+    stale: StaleCopy,
     switch: GenerationSwitch,
     /// The index up to which the committed log has no deletion.
     undeleted: Index,
@@ -169,6 +171,7 @@ impl GroupMember {
             confirmation: GenerationConfirmation::default(),
             merging: MergeState::default(),
             recovery: RecoveryState::new(now),
+            stale: StaleCopy::default(),
             switch: GenerationSwitch::default(),
             undeleted: Index::ZERO,
             checked_commit: Cell::default(),
@@ -357,6 +360,7 @@ impl GroupMember {
             .or_else(|| self.downloads.saving(&node.ctx))
             .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();
+        status.created_again = self.stale.superseded_by();
         status.diverged_at = self.digests.diverged_at();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();
@@ -482,6 +486,10 @@ impl GroupMember {
             (
                 self.recovery.poll_timeout(node, raft, abandoned_at),
                 "recovering",
+            ),
+            (
+                self.confirmation.deadline(raft, self.applied()),
+                "writers of a new generation",
             ),
             (node.search.poll_timeout(), "generation search"),
             (self.voter_wait.poll_timeout(now), "minimum of voters"),

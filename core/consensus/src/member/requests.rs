@@ -10,6 +10,7 @@ use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
 use crate::driver::{Output, ReadError, Rejection};
 use crate::entries::{Batch, Conflict, Payload, SessionOwner};
+use crate::generations::summary_for;
 use crate::ids::{Member, Run, Version};
 use crate::messages::{Merge, Message};
 use crate::node::{BULK_BYTES, LocalNode, ReadOrigin, pending_bytes_max};
@@ -349,7 +350,10 @@ impl GroupMember {
                     }
                 }
                 ReadOrigin::OtherGeneration(member, round) => {
-                    if let Some(summary) = self.replica().summary().map(Box::new) {
+                    if let Some(ours) = self.replica().summary() {
+                        let summary =
+                            summary_for(&node.ctx, &self.raft, self.confirmation, ours, member);
+                        let summary = Box::new(summary);
                         let reply = Message::Merge(Merge::Summary { round, summary });
                         node.ctx.send_to(member, reply);
                     }

@@ -51,6 +51,9 @@ impl GroupMember {
             self.submit_deletion(now, node);
             self.report_missing_events(node);
             self.raft.review_voters(&mut node.ctx, now);
+            if (self.confirmation).is_due(now, &node.ctx, &self.raft, self.applied()) {
+                self.raft.append_own(&mut node.ctx, Payload::Confirmed);
+            }
             // If a configuration change leaves a single voter, no append response arrives to
             // trigger the commit. Repeat until no entry is appended.
             if self.raft.last() == last {
@@ -116,14 +119,9 @@ impl GroupMember {
 
     // ---- Generations ----
 
-    /// Performs the pending steps of a confirmation, a recovery or a switch.
+    /// Performs the pending steps of a recovery or a switch.
     fn advance_generation(&mut self, now: Instant, node: &mut LocalNode) -> Result<(), Exit> {
         let applied = self.applier.applied();
-        if self.raft.accepts_commands()
-            && self.confirmation.must_be_logged(self.raft.log(), applied)
-        {
-            self.raft.append_own(&mut node.ctx, Payload::Confirmed);
-        }
         node.search
             .advance(now, &node.ctx, &self.raft, applied.status);
         if let Some(decision) = self.recovery.take_decision() {
@@ -133,6 +131,15 @@ impl GroupMember {
             // After its promise, the member must not accept further entries of this generation.
             self.downloads.stop_catch_up();
         }
+        let scope = &scope!(self, now, node);
+        if self
+            .stale
+            .update(scope, &mut self.recovery, self.confirmation)
+        {
+            // A request that overtakes this member's first hello is dropped.
+            self.send_due_hellos(now, node);
+            self.merging.request_summaries(now, &mut node.ctx);
+        }
         if self.downloads.is_switching() || node.keeps_generation() {
             return Ok(());
         }
@@ -141,6 +148,7 @@ impl GroupMember {
             &scope!(self, now, node),
             &mut self.merging,
             &self.recovery,
+            &self.stale,
             is_canonical,
         );
         while let Some((peer, message)) = self.switch.poll_message() {
@@ -399,7 +407,8 @@ impl GroupMember {
                             && self.download_room(&node.ctx).fits_after_erasure(len)))
             }
             PendingSnapshot::Switch(it) => {
-                it.target.is_valid(&scope!(self, now, node), &self.recovery)
+                it.target
+                    .is_valid(&scope!(self, now, node), &self.recovery, &self.stale)
             }
         };
         if !is_wanted {

@@ -269,6 +269,29 @@ impl Raft {
         !self.is_stable() || target.is_some_and(|it| it != self.configuration().voters)
     }
 
+    /// Returns whether fewer than three members vote, and a connected node that may vote has yet to
+    /// catch up or to be promoted.
+    pub(crate) fn awaits_writers(&self, ctx: &Context, now: Instant) -> bool {
+        // A peer that has not sent its hello counts as a writer without a generation.
+        let writers = ctx.peers.iter().filter(|(_, peer)| {
+            peer.preference != LeadershipPreference::Observer
+                && peer.intent.stays()
+                && (peer.generation.is_none() || peer.generation == ctx.generation())
+        });
+        let mut writers = writers.peekable();
+        if self.configuration().new_voters().count() >= 3 || writers.peek().is_none() {
+            return false;
+        }
+        let have_caught_up = writers.all(|(id, peer)| {
+            let progress = peer.incarnation.and_then(|incarnation| {
+                let peer = *id;
+                self.progress_of(&Member { peer, incarnation })
+            });
+            progress.is_some_and(|it| self.could_vote(it))
+        });
+        !have_caught_up || self.is_change_ahead(ctx, now)
+    }
+
     // ---- Ranking the members ----
 
     /// Returns the voters and the learners that could vote. The leader is first, followed by the

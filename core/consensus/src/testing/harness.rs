@@ -9,7 +9,7 @@ use smalti_base::time::Instant;
 use super::jobs::EventLedger;
 use super::record::recorded;
 use super::{Boot, Image, LastStatus, Ledger, LedgerOptions, Node, Recorded, check_index_order};
-use crate::config::Storage;
+use crate::config::{LeadershipPreference, Storage};
 use crate::driver::{
     CallId, Event, Input, Job, Outcome, Output, ReadError, ReadId, Rejection, StopReason,
 };
@@ -113,6 +113,7 @@ impl Harness {
         let node = self.add(boot.identity.peer);
         node.starts += 1;
         node.is_durable = boot.config.storage == Storage::Durable;
+        node.may_discard_copy = boot.identity.preference == LeadershipPreference::Observer;
         node.seen = LastStatus::new(node.starts);
         let machine = boot.build(now, node.disk.image.recovered())?;
         node.disk.image.check_restored(&machine);
@@ -170,6 +171,9 @@ impl Harness {
                 node.bonds.remove(other);
             }
             Input::Remove(voter) => ledger.record_removal(*voter),
+            Input::Resolve(_) | Input::SetPreference(LeadershipPreference::Observer) => {
+                node.may_discard_copy = true;
+            }
             Input::Recover => ledger.is_recovery_requested = true,
             _ => {}
         }
@@ -199,6 +203,17 @@ impl Harness {
                     }
                 }
                 node.disk.write(*id, (**write).clone());
+            }
+            // Such a member leaves without a seal, as it would in a restart.
+            Output::Event(Event::Discarded(it)) if node.seen.created_again == Some(it.into) => {
+                let is_allowed = node.may_discard_copy
+                    || ledger.may_discard_writes
+                    || ledger.is_overruled(&it.version.generation)
+                    || !is_honest;
+                assert!(
+                    is_allowed && !node.is_durable,
+                    "{peer} discards its stale copy without an operator"
+                );
             }
             Output::Event(Event::Discarded(discarded)) if is_honest => {
                 ledger.discarded(discarded);

@@ -173,11 +173,13 @@ impl Ledger {
             );
             return;
         }
-        // Two cases need neither a seal nor a recovery. First, a member can leave a generation that
-        // never committed anything, and can join another one in the same step. Second, a member
-        // with an empty log can leave a generation that has lost its quorum.
+        // Three cases need neither a seal nor a recovery. A member can leave a generation that
+        // never committed anything, and can join another one in the same step. A member with an
+        // empty log can leave a generation that has lost its quorum. A member can discard a stale
+        // copy, which the harness checks.
         assert!(
             seen.last == Position::ZERO
+                || seen.created_again == Some(now)
                 || agreed.merging.was_sealed()
                 || self.descends(&before, &now)
                 || agreed.last() <= Index(1),

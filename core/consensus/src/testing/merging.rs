@@ -183,7 +183,7 @@ impl Ledger {
         history.overruled.extend(discarded);
     }
 
-    fn is_overruled(&self, generation: &Generation) -> bool {
+    pub(super) fn is_overruled(&self, generation: &Generation) -> bool {
         self.generations()
             .any(|it| it.merging.overruled.contains(generation))
     }

@@ -97,6 +97,8 @@ pub struct Node {
     pub(super) bonds: BTreeSet<PeerId>,
     pub(super) starts: u32,
     pub(super) is_durable: bool,
+    /// Whether the node has been an observer in this run, or has received a `resolve`.
+    pub(super) may_discard_copy: bool,
     /// The generation of the last backup that the node has written.
     pub(super) backed_up: Option<Generation>,
     pub(super) stopped: Option<StopReason>,

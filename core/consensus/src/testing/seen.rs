@@ -30,6 +30,8 @@ pub struct LastStatus {
     pub applied: Index,
     /// The phase of the generation.
     pub phase: GenerationPhase,
+    /// The generation that has superseded the member's stale copy.
+    pub created_again: Option<Generation>,
     /// The configuration in effect.
     pub configuration: Configuration,
     /// The number of effects that the application state machine had recorded.
@@ -71,6 +73,7 @@ impl LastStatus {
             configuration: Configuration::default(),
             effects: 0,
             run,
+            created_again: None,
             is_new: false,
             stays_sealed: None,
             discarded: None,
@@ -147,6 +150,7 @@ impl LastStatus {
             .seal()
             .filter(|seal| status.phase.seal() == Some(*seal));
         self.phase = status.phase;
+        self.created_again = status.created_again;
         if self.configuration != *status.configuration {
             self.configuration = status.configuration.clone();
         }

@@ -352,16 +352,21 @@ impl Interpreter {
     }
 
     /// Resolves the conflict that a node reports, in favor of the `sealed` or `active` generation.
+    /// A node with a stale copy always keeps the generation that has superseded it.
     fn resolve(&mut self, words: &[&str]) -> CommandResult {
         let [node, side] = words else {
             return Err("resolve requires a node, and `sealed` or `active`".to_owned());
         };
         let node = number(node)?;
-        let conflict = self
+        let status = self
             .cluster
             .machine(node)
-            .and_then(|it| it.status().conflict);
-        let conflict = conflict.ok_or("the node reports no conflict")?;
+            .ok_or("the node is down")?
+            .status();
+        if let Some(current) = status.created_again {
+            return self.input(node, [Input::Resolve(current)]);
+        }
+        let conflict = status.conflict.ok_or("the node reports no conflict")?;
         let keep = if *side == "sealed" {
             conflict.sealed
         } else {

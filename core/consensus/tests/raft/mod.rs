@@ -121,6 +121,9 @@ scripts! {
         an_empty_member_switches_to_a_generation_with_data
         a_member_without_a_log_leaves_a_dead_generation
         a_new_generation_waits_for_its_confirmation
+        a_new_generation_waits_only_briefly_for_a_writer
+        a_lone_writer_does_not_wait_for_observers
+        the_first_write_waits_for_the_other_writers
         messages_of_an_earlier_generation_are_ignored
         the_creator_leads_term_1_only_in_the_run_that_created_the_group
         three_nodes_form_a_group
@@ -295,6 +298,13 @@ scripts! {
         the_only_writer_is_replaced
         two_partitioned_survivors_wait_for_each_other
         two_members_recover_simultaneously
+        a_stale_copy_replaces_an_empty_group
+        a_stale_observer_joins_a_group_that_was_created_again
+        a_stale_observer_without_proof_waits_for_an_operator
+        a_stale_writer_retains_its_copy_until_it_is_resolved
+        an_unconfirmed_recovery_yields_to_a_group_that_was_created_again
+        an_unused_recovery_yields_to_a_group_that_was_created_again
+        recover_after_joins_a_group_that_was_created_again
         voters_unknown_to_all_survivors
         recovery_preserves_entries_known_to_be_committed
         departed_members_report_non_voters

@@ -68,6 +68,21 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
         "+   n2 call b applied at 11 of X",
     ),
     (
+        Mutant::ConfirmedWithOneCopy,
+        "forming/the_first_write_waits_for_the_other_writers",
+        "+   n1 call a applied",
+    ),
+    (
+        Mutant::StaleCopyRecovered,
+        "recovery/a_stale_observer_joins_a_group_that_was_created_again",
+        "+   n2' recovers X",
+    ),
+    (
+        Mutant::StaleCopyOutranks,
+        "recovery/an_unconfirmed_recovery_yields_to_a_group_that_was_created_again",
+        "has lost to Y",
+    ),
+    (
         Mutant::ReadyOnProbation,
         "membership/a_member_on_probation_is_not_ready",
         "+ n4 is ready",

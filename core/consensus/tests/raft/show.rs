@@ -547,13 +547,16 @@ impl Names {
                 self.generation(Some(&it.active))
             )
         });
+        let stale = status.created_again.map_or_else(String::new, |it| {
+            format!(" (created again as {})", self.generation(Some(&it)))
+        });
         let stalled = if status.quorum_loss.is_some() {
             " (stalled)"
         } else {
             ""
         };
         format!(
-            "{} {:?} of {generation}{phase}{conflict}{stalled} in t{}, follows {}, last {}, commit {}, applied {}, kept from {}, voters {}",
+            "{} {:?} of {generation}{phase}{conflict}{stale}{stalled} in t{}, follows {}, last {}, commit {}, applied {}, kept from {}, voters {}",
             self.member(&status.me),
             status.role,
             status.term,

@@ -22,6 +22,8 @@ pub enum Operation {
     Recover,
     /// Keeps this generation of a [conflict](crate::groups::GroupStatus::conflict). **The writes of
     /// the other generation are removed.** See [`resolve`](crate::groups::GroupAdmin::resolve).
+    /// A member of a group that [was created again](crate::groups::Waiting::CreatedAgain) discards
+    /// its own copy.
     Resolve(Generation),
     /// Makes the node skip this log entry, beginning with its next start. The node accepts the
     /// command only if its own state machine has [panicked at the

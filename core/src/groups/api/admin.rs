@@ -32,7 +32,8 @@ use crate::task::events::Events;
 /// support all of them.
 ///
 /// The handle is *read-only* if it belongs to the reader of a collection. A read-only handle can
-/// monitor and [leave](Self::leave) the group, and its other operations fail without effect.
+/// monitor and [leave](Self::leave) the group, and [discard a stale copy](Self::resolve). Its other
+/// operations fail without effect.
 ///
 /// # Examples
 /// ```
@@ -232,7 +233,8 @@ impl GroupAdmin {
     ///
     /// # Errors
     /// Fails without effect if the group has a leader, if the handle is read-only, or if the group
-    /// is still forming or has stopped on this node.
+    /// is still forming, has stopped on this node or
+    /// [was created again](crate::groups::Waiting::CreatedAgain).
     ///
     /// # Examples
     /// ```no_run
@@ -262,9 +264,13 @@ impl GroupAdmin {
     /// effect if the kept generation has no reachable leader. Call it again if
     /// [`GroupStatus::conflict`] is still set after a few seconds.
     ///
+    /// On a node that reports [`Waiting::CreatedAgain`](crate::groups::Waiting::CreatedAgain), pass
+    /// the reported generation. The node then discards its stale copy, and its handles continue in
+    /// that generation. A read-only handle may do this too.
+    ///
     /// # Errors
-    /// Fails without effect if the handle is read-only, if this node knows of no conflict, or if
-    /// `keep` is not part of the conflict.
+    /// Fails without effect if the handle is read-only and has no stale copy, if this node knows of
+    /// no conflict, or if `keep` is not part of the conflict.
     ///
     /// # Examples
     /// ```
@@ -278,8 +284,12 @@ impl GroupAdmin {
     /// }
     /// ```
     pub fn resolve(&self, keep: Generation) -> Result<(), Error> {
-        self.check_writable()?;
-        self.status().check_resolve(keep)?;
+        let status = self.status();
+        // A stale copy belongs only to this node, but a conflict concerns the whole group.
+        if status.created_again() != Some(keep) || status.conflict.is_some() {
+            self.check_writable()?;
+        }
+        status.check_resolve(keep)?;
         self.send(Event::Input(Input::Resolve(keep)))
     }
 

@@ -272,7 +272,9 @@ impl Groups {
         match status.waiting {
             _ if status.flags.is_passive => Err(OperationRefused::Passive),
             // The node may have a generation that it cannot confirm without the operator.
-            None | Some(Waiting::Restore) if status.generation.is_some() => {
+            None | Some(Waiting::Restore | Waiting::CreatedAgain { .. })
+                if status.generation.is_some() =>
+            {
                 Err(OperationRefused::Exists)
             }
             _ if status.generation.is_some() && is_restore => Err(OperationRefused::Exists),
@@ -477,6 +479,9 @@ impl Groups {
             }
             Operation::Recover | Operation::Skip(_) if is_passive => {
                 return Err(OperationRefused::Passive);
+            }
+            Operation::Recover if status.would_displace() => {
+                return Err(OperationRefused::InConflict);
             }
             Operation::Recover if status.quorum_lost.is_some() => Event::Input(Input::Recover),
             Operation::Recover => return Err(OperationRefused::HasQuorum),

@@ -10,6 +10,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::bounded_list;
 use smalti_consensus::creation::Waiting;
 use smalti_consensus::entries::Conflict;
+use smalti_consensus::ids::Generation;
 use smalti_consensus::messages::MEMBERS_MAX;
 
 use super::GroupStatus;
@@ -73,6 +74,15 @@ pub enum Unavailable {
     /// The node is a [passive](crate::groups::MemberFlags::is_passive) member, and needs the state
     /// machine to recover the group, to switch to another generation or to compact its log.
     Passive,
+    /// The in-memory group [was created again](Waiting::CreatedAgain), and the node has a copy of
+    /// an earlier generation.
+    CreatedAgain {
+        /// The current generation.
+        generation: Generation,
+        /// The unreachable members of the earlier generation. Empty if all of them have ended.
+        #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
+        missing: Arc<[PeerId]>,
+    },
 }
 
 /// The time for which a starting node waits for the leader of a group that its application has not
@@ -109,6 +119,13 @@ impl Unavailable {
         }
         if status.flags.is_left_behind {
             return Some(Self::DiskFull);
+        }
+        if let Some(generation) = status.created_again() {
+            let missing = status.quorum_lost.clone().unwrap_or_default();
+            return Some(Self::CreatedAgain {
+                generation,
+                missing,
+            });
         }
         if let Some(unreachable) = &status.quorum_lost {
             return Some(Self::QuorumLost(unreachable.clone()));
@@ -171,6 +188,7 @@ impl Unavailable {
             }
             Self::Stopped(_)
             | Self::Conflict(_)
+            | Self::CreatedAgain { .. }
             | Self::MissingEvents(_)
             | Self::Suspended
             | Self::DiskFull => true,
@@ -204,6 +222,7 @@ impl Unavailable {
             Self::DiskFull => "disk_full",
             Self::Restoring => "restoring",
             Self::Passive => "passive",
+            Self::CreatedAgain { .. } => "created_again",
         }
     }
 
@@ -222,6 +241,9 @@ impl Unavailable {
             }
             Self::Conflict(_) => {
                 "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
+            }
+            Self::CreatedAgain { .. } => {
+                "discard the stale copy with `smalti group resolve GROUP --keep GENERATION`"
             }
             Self::NoLeader => {
                 "if this persists, look for problems of the voters in `smalti inspect`"
@@ -266,6 +288,17 @@ impl fmt::Display for Unavailable {
                 "conflict: generation {sealed} is sealed, because it and the active generation \
                  {active} have different writes"
             ),
+            Self::CreatedAgain {
+                generation,
+                missing,
+            } => {
+                write!(f, "created again as generation {generation}: ")?;
+                let voters: Vec<String> = missing.iter().map(PeerId::short).collect();
+                match voters.join(", ").as_str() {
+                    "" => f.write_str("the earlier voters have ended"),
+                    voters => write!(f, "cannot reach the earlier voters {voters}"),
+                }
+            }
             Self::Suspended => f.write_str("suspended: the stored data is damaged"),
             Self::DiskFull => f.write_str("disk full"),
             Self::Restoring => f.write_str("restoring a backup"),
@@ -282,7 +315,6 @@ impl fmt::Display for Unavailable {
 #[cfg(test)]
 mod tests {
     use smalti_base::id::Digest;
-    use smalti_consensus::ids::Generation;
 
     use super::*;
     use crate::groups::Stopped;

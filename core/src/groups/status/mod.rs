@@ -105,7 +105,7 @@ pub struct GroupStatus {
     /// restart. Members compare their states only when they take a snapshot.
     pub diverged_at: Option<Index>,
     /// The reason why the node can neither join nor create the group, or why its generation is not
-    /// confirmed.
+    /// confirmed or [was superseded](Waiting::CreatedAgain).
     pub waiting: Option<Waiting>,
     /// The reason why the group has stopped on this node, or `None` while it is running.
     pub stopped: Option<Stopped>,
@@ -240,10 +240,26 @@ impl GroupStatus {
             .is_some_and(|it| Some(it.sealed) == self.generation)
     }
 
+    /// Returns the generation that has superseded this node's stale copy.
+    pub(in crate::groups) const fn created_again(&self) -> Option<Generation> {
+        match self.waiting {
+            Some(Waiting::CreatedAgain { generation, .. }) => Some(generation),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a recovery from this node's copy would outrank the current generation. That
+    /// of a sealed copy would remain sealed.
+    pub(in crate::groups) fn would_displace(&self) -> bool {
+        self.created_again().is_some() && !self.is_sealed()
+    }
+
     /// Checks that this node can force a recovery.
-    pub(in crate::groups) const fn check_recover(&self) -> Result<(), OperationRefused> {
+    pub(in crate::groups) fn check_recover(&self) -> Result<(), OperationRefused> {
         if self.generation.is_none() || self.stopped.is_some() {
             Err(OperationRefused::NotAMember)
+        } else if self.would_displace() {
+            Err(OperationRefused::InConflict)
         } else if self.has_quorum() && self.waiting.is_none() {
             // The existence of a leader is not sufficient to refuse the request. A group also has a
             // leader while an automatic recovery is waiting for confirmation, and an operator may
@@ -283,9 +299,14 @@ impl GroupStatus {
         &self,
         keep: Generation,
     ) -> Result<(), OperationRefused> {
-        let conflict = self.conflict.ok_or(OperationRefused::NoConflict)?;
-        let discard = conflict.other_than(keep);
-        discard.map(drop).ok_or(OperationRefused::NotInConflict)
+        let current = self.created_again();
+        if current == Some(keep) || self.conflict.and_then(|it| it.other_than(keep)).is_some() {
+            Ok(())
+        } else if current.is_some() || self.conflict.is_some() {
+            Err(OperationRefused::NotInConflict)
+        } else {
+            Err(OperationRefused::NoConflict)
+        }
     }
 
     /// Returns whether the node is the leader.

@@ -147,7 +147,9 @@ impl GroupLog {
         } else if after.has_quorum() && std::mem::take(&mut self.is_quorum_lost) {
             tracing::info!(%group, "quorum restored");
         }
-        let awaits_operator = |it: &GroupStatus| it.quorum_lost.as_deref() == Some(&[]);
+        let awaits_operator = |it: &GroupStatus| {
+            it.quorum_lost.as_deref() == Some(&[]) && it.created_again().is_none()
+        };
         if awaits_operator(after) && !awaits_operator(before) {
             tracing::error!(
                 %group,

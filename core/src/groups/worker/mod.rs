@@ -602,9 +602,8 @@ impl GroupWorker {
                 .resources
                 .set_snapshots(self.parts.group, snapshots);
         }
-        let is_forming = status.generation.is_none();
-        let differs = is_forming.then(|| self.parts.machine.incompatible_member());
-        let waiting = self.wait.update(now, &self.parts.name, differs.flatten());
+        let own = waiting::of_member(&self.parts.machine, &status);
+        let waiting = self.wait.update(now, &self.parts.name, own);
         let is_current =
             status.flags.is_current && self.undecodable_values == 0 && !status.flags.is_passive;
         self.parts.outputs.set_current(is_current);

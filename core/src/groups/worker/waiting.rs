@@ -1,10 +1,10 @@
 //! Tracks and logs why a node can neither join nor create a group.
 
-use smalti_base::id::PeerId;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::Waiting;
-use smalti_consensus::entries::Difference;
+use smalti_consensus::driver::Status;
+use smalti_consensus::group::GroupMachine;
 
 /// Shorter waits are a normal part of creation, and are not logged.
 const LOGS_AFTER: Duration = Duration::from_secs(1);
@@ -22,15 +22,15 @@ pub(in crate::groups) struct WaitTracker {
 }
 
 impl WaitTracker {
-    /// Returns the current reason, and logs it if it is due.
+    /// Returns the current reason, and logs it if it is due. The reason [`of_member`] takes
+    /// precedence over the reported one.
     pub(in crate::groups) fn update(
         &mut self,
         now: Instant,
         group: &Name,
-        differs: Option<(PeerId, Difference)>,
+        of_member: Option<Waiting>,
     ) -> Option<Waiting> {
-        let differs = differs.map(|(peer, difference)| Waiting::Incompatible(peer, difference));
-        let Some(reason) = differs.or_else(|| self.reported.clone()) else {
+        let Some(reason) = of_member.or_else(|| self.reported.clone()) else {
             self.since = None;
             self.logged = None;
             return None;
@@ -63,6 +63,19 @@ impl WaitTracker {
     }
 }
 
+/// Returns the reason for a wait that the member has found, rather than group creation.
+pub(super) fn of_member(machine: &GroupMachine, status: &Status<'_>) -> Option<Waiting> {
+    if status.generation.is_none() {
+        let (peer, difference) = machine.incompatible_member()?;
+        return Some(Waiting::Incompatible(peer, difference));
+    }
+    let missing = status.quorum_loss.iter().flat_map(|loss| &loss.missing);
+    Some(Waiting::CreatedAgain {
+        generation: status.created_again?,
+        missing: missing.map(|member| member.peer).collect(),
+    })
+}
+
 /// Returns whether the wait has a fixed duration, and is part of a correct first start.
 const fn is_planned(reason: &Waiting) -> bool {
     matches!(reason, Waiting::Searching | Waiting::ColdStart(_))
@@ -70,6 +83,8 @@ const fn is_planned(reason: &Waiting) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use smalti_base::id::PeerId;
+
     use super::*;
 
     #[test]

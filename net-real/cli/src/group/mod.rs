@@ -177,9 +177,13 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
             plan.operation,
             Operation::Remove(_) | Operation::Resolve(_) | Operation::DeclareEventsLost { .. }
         );
-        if !has_started || is_repeated {
+        let recipients = match (is_repeated, has_started) {
+            (true, _) => &plan.peers[..],
+            (false, false) => &plan.peers[..1],
+            (false, true) => &[],
+        };
+        for &peer in recipients {
             let network = observer.network();
-            let peer = plan.peers[0];
             match network
                 .admin()
                 .operate(peer, &target.credentials, plan.operation)

@@ -11,7 +11,7 @@ use smalti::{GroupId, PeerId};
 use smalti_core::internal::OperationRefused;
 
 use super::log::{self, RetentionChange};
-use crate::observer::{Group, Report};
+use crate::observer::{Group, Member, Report};
 
 /// The action that the operator requested.
 #[derive(Clone, Debug)]
@@ -154,6 +154,13 @@ impl Plan {
             }
             Action::Recover if !stranded(group).is_empty() => {
                 let peers = stranded(group);
+                let mut members = group.members.iter().filter(|it| it.conflict.is_none());
+                if let Some(current) = members.find_map(Member::created_again) {
+                    return Err(format!(
+                        "group {name} was created again, and a recovery would displace it; discard \
+                         the stale copies with `smalti group resolve GROUP --keep {current}`"
+                    ));
+                }
                 let effect = format!(
                     "{} cannot elect a leader in an earlier generation of group {name}.\n\
                      If the current generation was recovered from theirs, they write a backup file and join it. Writes that only they have remain only in that file.\n\
@@ -236,7 +243,9 @@ impl Plan {
             // it has learned of the decision.
             Operation::Resolve(_) => {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
-                leaders.count() <= 1 && group.members.iter().all(|it| it.conflict.is_none())
+                let is_resolved =
+                    |it: &Member| it.conflict.is_none() && it.created_again().is_none();
+                leaders.count() <= 1 && group.members.iter().all(is_resolved)
             }
             Operation::DeclareEventsLost { first, .. } => {
                 missing_events(group, leader).is_none_or(|offsets| offsets.start != first)
@@ -291,7 +300,7 @@ fn declare_lost(group: &Group) -> Result<(Vec<PeerId>, Operation, String), Strin
     ))
 }
 
-/// Returns the member to contact, the operation and its effect for `resolve --keep wanted`.
+/// Returns the members to contact, the operation and its effect for `resolve --keep wanted`.
 fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, String), String> {
     let name = &group.name;
     // Use only the reports of leaders, because other members may lag.
@@ -300,7 +309,8 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
         .filter_map(|it| Some((it.peer, it.conflict?)))
         .collect();
     let generations = reports.iter().flat_map(|(_, it)| [it.sealed, it.active]);
-    let generations: BTreeSet<Generation> = generations.collect();
+    let current = group.members.iter().filter_map(Member::created_again);
+    let generations: BTreeSet<Generation> = generations.chain(current).collect();
     if generations.is_empty() {
         return Err(format!("no leader of group {name} reports a conflict"));
     }
@@ -318,7 +328,7 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
         })
     };
     match found[..] {
-        [keep] => plan(*keep),
+        [keep] => plan(*keep).or_else(|| Some(discard_stale_copies(group, *keep))),
         _ => None,
     }
     .ok_or_else(|| {
@@ -326,6 +336,22 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
         let all = all.join(", ");
         format!("'{wanted}' does not identify one generation of group {name}: choose from {all}")
     })
+}
+
+/// Plans the switch of the members whose copies the generation `keep` has superseded.
+fn discard_stale_copies(group: &Group, keep: Generation) -> (Vec<PeerId>, Operation, String) {
+    let stale = group
+        .members
+        .iter()
+        .filter(|it| it.created_again() == Some(keep));
+    let peers: Vec<PeerId> = stale.map(|it| it.peer).collect();
+    let effect = format!(
+        "{} will DISCARD the earlier copy of group {}, and join generation {keep}.\n\
+         Writes that only that copy has will be LOST.",
+        list(&peers),
+        group.name
+    );
+    (peers, Operation::Resolve(keep), effect)
 }
 
 pub(super) fn list(peers: &[PeerId]) -> String {
@@ -385,10 +411,10 @@ fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
 #[cfg(test)]
 mod tests {
     use smalti::Digest;
-    use smalti::groups::Conflict;
+    use smalti::groups::{Conflict, Unavailable};
 
     use super::*;
-    use crate::observer::{Member, Peer};
+    use crate::observer::{Peer, Reason};
 
     const PRICES: GroupId = GroupId::from_bytes([16; 32]);
     const NAMES: [&str; 2] = ["prices", "orders"];
@@ -496,6 +522,26 @@ mod tests {
         before.groups[0].members[0].stranded = Some(crate::observer::Stranded::Recovered);
         let plan = Plan::new(&before, PRICES, &Action::Recover).unwrap();
         assert_eq!(plan.peers, [peer(1)]);
+        assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
+    }
+
+    #[test]
+    fn stale_copies_are_resolved_and_never_recovered() {
+        let generation = Generation(Digest::from_bytes([0xab; 32]));
+        let reason = Unavailable::CreatedAgain {
+            generation,
+            missing: [peer(3)].into(),
+        };
+        let mut before = report(true);
+        for member in &mut before.groups[0].members {
+            member.stranded = Some(crate::observer::Stranded::CreatedAgain);
+            member.unavailable = Some(Reason::from(&reason));
+        }
+        let error = Plan::new(&before, PRICES, &Action::Recover).unwrap_err();
+        assert!(error.contains("--keep ababababab"), "{error}");
+        let plan = Plan::new(&before, PRICES, &Action::Resolve("ab".to_owned())).unwrap();
+        assert_eq!(plan.operation, Operation::Resolve(generation));
+        assert!(plan.is_dangerous && plan.peers == [peer(1), peer(2)]);
         assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
     }
 

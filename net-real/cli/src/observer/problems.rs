@@ -184,13 +184,18 @@ impl Group {
             return (member.behind > BEHIND_MAX)
                 .then(|| format!("more than {BEHIND_MAX} entries behind"));
         };
+        if let Some(current) = reason.created_again {
+            let remedy = reason.remedy.replace("GENERATION", &current.to_string());
+            return Some(format!("{}; {remedy}", reason.description));
+        }
         let remedy = match (reason.code, &self.missing) {
             // These reasons result from the lost quorum, which is reported for the whole group.
             ("quorum_lost" | "no_leader" | "catching_up", Some(_)) => return None,
             ("quorum_lost", None) if member.stranded == Some(Stranded::Recovered) => {
                 "this member belongs to an earlier generation; run `smalti group recover`"
             }
-            // A recovery would outrank the current generation, and discard its in-memory writes.
+            // The member is durable, or is not connected to the current generation, which a recovery
+            // would outrank.
             ("quorum_lost", None) if member.stranded == Some(Stranded::CreatedAgain) => {
                 "the group was created again without this member; reconnect its voters, or discard \
                  its copy with `smalti group forget GROUP NODE`"
@@ -359,6 +364,24 @@ mod tests {
             let problems = report.find_problems();
             assert!(problems[0].contains(remedy), "{problems:?}");
         }
+    }
+
+    #[test]
+    fn the_remedy_for_a_stale_copy_names_the_current_generation() {
+        let generation = smalti::groups::Generation(smalti::Digest::from_bytes([0xab; 32]));
+        let mut report = report(3);
+        report.groups[0].id = smalti::GroupKey::named("orders").group_id(None);
+        let reason = Unavailable::CreatedAgain {
+            generation,
+            missing: [id(4)].into(),
+        };
+        report.groups[0].members[0].unavailable = Some(Reason::from(&reason));
+        assert_one_problem(
+            &report,
+            "group orders on 0101010101: created again as generation ababababab: cannot reach the \
+             earlier voters 0404040404; discard the stale copy with \
+             `smalti group resolve group:orders --keep ababababab`",
+        );
     }
 
     #[test]

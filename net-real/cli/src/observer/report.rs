@@ -226,6 +226,11 @@ impl Member {
         self.unavailable.as_ref().is_some_and(|it| it.code == code)
     }
 
+    /// Returns the generation that has superseded the member's stale copy.
+    pub(crate) fn created_again(&self) -> Option<Generation> {
+        self.unavailable.as_ref()?.created_again
+    }
+
     /// Returns the text of the `STATE` column.
     pub(crate) fn state(&self) -> String {
         let available = match self.diverged_at {
@@ -253,6 +258,9 @@ pub(crate) struct Reason {
     /// The offsets of the first events that the member lacks.
     #[serde(skip)]
     pub(crate) missing_events: Option<std::ops::Range<u64>>,
+    /// The generation that has superseded the member's stale copy.
+    #[serde(skip)]
+    pub(crate) created_again: Option<Generation>,
 }
 
 impl From<&Unavailable> for Reason {
@@ -265,6 +273,10 @@ impl From<&Unavailable> for Reason {
             awaited: match reason {
                 Unavailable::Forming(Some(Waiting::Members { members, .. })) => members.to_vec(),
                 _ => Vec::new(),
+            },
+            created_again: match reason {
+                Unavailable::CreatedAgain { generation, .. } => Some(*generation),
+                _ => None,
             },
             missing_events: match reason {
                 Unavailable::MissingEvents(offsets) => Some(offsets.clone()),
