@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use smalti::groups::Stopped;
 use smalti::{Consumer, PeerId};
 
 use crate::book::Book;
@@ -40,7 +41,8 @@ impl Auditor {
     /// stopped.
     pub async fn recv(&mut self) -> Result<Report, String> {
         let Some((report, meta)) = self.reports.recv_with_meta().await else {
-            return Err(format!("consumer stopped: {:?}", self.reports.stopped()));
+            let cause = self.reports.stopped().unwrap_or(Stopped::ShutDown);
+            return Err(format!("consumer stopped: {cause}"));
         };
         let id = report.order.id;
         let offset = meta.sequence;

@@ -11,7 +11,7 @@ use orderbook::book::Side::{Buy, Sell};
 use orderbook::exchange::{Exchange, Report};
 use orderbook::matcher;
 use orderbook::trader::{self, Terms};
-use smalti::discovery::{BootstrapPeer, Config};
+use smalti::discovery::BootstrapPeer;
 use smalti::groups::Group;
 use smalti::{Consistency, Network};
 use tokio::runtime::Runtime;
@@ -21,13 +21,15 @@ use tokio::runtime::Runtime;
 /// Traders publish ETH/USDC orders, and a Raft group of three nodes matches them.
 ///
 /// Without --role, three matchers and two traders run in this process, which prints
-/// the fills and the top of the book. To use separate processes, start one matcher
-/// and pass the address that it prints to the other nodes:
+/// the fills and the top of the book. Separate processes find each other with mDNS,
+/// and any of them can be killed and started again:
 ///
-///   orderbook --role matcher --listen 127.0.0.1:4433
-///   orderbook --role matcher --bootstrap ID@127.0.0.1:4433     (twice)
-///   orderbook --role reporter --bootstrap ID@127.0.0.1:4433
-///   orderbook --role trader --orders 100 --bootstrap ID@127.0.0.1:4433
+///   orderbook --role matcher                (three times)
+///   orderbook --role reporter
+///   orderbook --role trader --orders 100
+///
+/// The book is in memory, so it starts empty after all matchers have stopped. A
+/// reporter or a trader that is still running then exits with an error.
 #[derive(Clone, Parser)]
 #[command(name = "orderbook", version, verbatim_doc_comment)]
 struct Options {
@@ -37,10 +39,10 @@ struct Options {
     /// The name of the network. To span machines, pass an id from `smalti secret` instead.
     #[arg(long, default_value = "orderbook")]
     network: String,
-    /// The address to listen on. Port 0 selects a free port.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:0")]
-    listen: SocketAddr,
-    /// The address of a running node of the exchange.
+    /// The address to listen on [default: a free port].
+    #[arg(long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+    /// The address that a running node has printed, if mDNS cannot find that node.
     #[arg(long, value_name = "ID@IP:PORT")]
     bootstrap: Vec<BootstrapPeer>,
     /// Send this many random orders from each trader, instead of three fixed ones.
@@ -98,11 +100,14 @@ async fn main() -> ExitCode {
 }
 
 async fn start(options: &Options) -> Result<Network> {
-    let discovery = Config::builder().with_bootstrap(options.bootstrap.clone());
-    let builder = Network::builder(options.network.as_str())
-        .no_auto_bootstrap()
-        .with_addresses([options.listen]);
-    Ok(builder.with_discovery(discovery).build().await?)
+    let mut builder = Network::builder(options.network.as_str())
+        .with_addresses(options.listen)
+        .with_bootstrap(options.bootstrap.clone());
+    if options.role == Role::All {
+        // This process is a whole exchange, which must not join another one.
+        builder = builder.no_auto_bootstrap();
+    }
+    Ok(builder.build().await?)
 }
 
 /// Runs one node until its work is done, or until Ctrl-C.
@@ -217,7 +222,9 @@ async fn run_all(options: &Options) -> Result<()> {
         .bootstrap
         .push(matchers[0].network.local().addr().into());
     // The remaining nodes listen on free ports.
-    options.listen.set_port(0);
+    if let Some(listen) = &mut options.listen {
+        listen.set_port(0);
+    }
     while matchers.len() < MATCHERS {
         matchers.push(Matcher::start(&options).await?);
     }

@@ -62,6 +62,14 @@ impl Process {
         line.expect("the process should print another line")
     }
 
+    /// Sends a signal, and waits until the process has exited.
+    fn stop(&mut self, signal: &str) {
+        let kill = format!("kill -s {signal} {}", self.child.id());
+        let status = Command::new("sh").args(["-c", &kill]).status();
+        assert!(status.unwrap().success());
+        assert_eq!(self.child.wait().unwrap().success(), signal == "INT");
+    }
+
     fn last_term_as_leader(&self) -> Option<u64> {
         let line = self.lines.try_iter().last()?;
         line.strip_prefix("leads in term ")?.parse().ok()
@@ -113,16 +121,19 @@ fn the_default_run_reports_a_port_that_is_in_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_killed() {
+    // The first matcher searches with mDNS, and must not find the processes of another run.
+    let name = format!("failures {}", std::process::id());
+    let option = format!("--network={name}");
     // Five voters tolerate both failures.
     let mut matchers = Vec::new();
     let mut peers = Vec::new();
     while matchers.len() < 5 {
-        let matcher = Process::node(&["--role=matcher"], &peers[..peers.len().min(1)]);
+        let matcher = Process::node(&["--role=matcher", &option], &peers[..peers.len().min(1)]);
         assert_eq!(matcher.line(), "online");
         peers.push(matcher.addr.clone().unwrap());
         matchers.push(matcher);
     }
-    let network = Network::builder("orderbook")
+    let network = Network::builder(name.as_str())
         .no_auto_bootstrap()
         .with_addresses([([127, 0, 0, 1], 0).into()])
         .with_discovery(Config::builder().with_bootstrap(peers.clone()))
@@ -134,7 +145,7 @@ async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_kill
     let trader = |seed: u8| {
         let orders = format!("--orders={ORDERS}");
         let seed = format!("--seed={seed}");
-        Process::node(&["--role=trader", &orders, &seed], &peers)
+        Process::node(&["--role=trader", &orders, &seed, &option], &peers)
     };
 
     let killed = trader(1);
@@ -169,9 +180,64 @@ async fn no_report_is_lost_or_duplicated_when_the_leader_and_the_source_are_kill
     }
 
     // A consumer that starts after the failures receives the same fills.
-    let late = Process::node(&["--role=reporter"], &peers);
+    let late = Process::node(&["--role=reporter", &option], &peers);
     assert!(!fills.is_empty());
     for fill in &fills {
         assert_eq!(late.line(), format!("fill: {}", fill.traded));
     }
+}
+
+/// Stops and restarts each process with `signal`, and then all of them. No process has an address
+/// or a bootstrap peer.
+fn restart_each_process_and_then_all(signal: &str) {
+    let network = format!("--network={signal} {}", std::process::id());
+    let start = |role: &str| Process::node(&[role, &network], &[]);
+    let start_matchers = || {
+        let matchers = [(); 3].map(|()| start("--role=matcher"));
+        for matcher in &matchers {
+            assert_eq!(matcher.line(), "online");
+        }
+        matchers
+    };
+    // A trader exits once all of its orders are matched.
+    let trade = || {
+        let mut trader = Process::node(&["--role=trader", "--orders=20", &network], &[]);
+        let end = trader.lines.recv_timeout(TIMEOUT);
+        assert_eq!(end, Err(RecvTimeoutError::Disconnected));
+        assert!(trader.child.wait().unwrap().success());
+    };
+    let mut matchers = start_matchers();
+    let mut reporter = start("--role=reporter");
+    trade();
+    let first_fill = reporter.line();
+    let mut trader = Process::node(
+        &["--role=trader", "--orders=9999", "--pace=50000", &network],
+        &[],
+    );
+    for matcher in &mut matchers {
+        matcher.stop(signal);
+        *matcher = start("--role=matcher");
+        assert_eq!(matcher.line(), "online");
+    }
+    trader.stop(signal);
+    reporter.stop(signal);
+    trade();
+    let mut reporter = start("--role=reporter");
+    assert_eq!(reporter.line(), first_fill, "the reports should survive");
+
+    for process in matchers.iter_mut().chain([&mut reporter]) {
+        process.stop(signal);
+    }
+    let _matchers = start_matchers();
+    trade();
+}
+
+#[test]
+fn the_exchange_continues_after_ctrl_c() {
+    restart_each_process_and_then_all("INT");
+}
+
+#[test]
+fn the_exchange_continues_after_a_kill() {
+    restart_each_process_and_then_all("KILL");
 }

@@ -135,14 +135,7 @@ mod dht {
 /// Starts a chat participant in a new pseudo-terminal.
 fn participant(nickname: &str, room: &str) -> InTerminal {
     let command = Command::new(example("group-chat"));
-    InTerminal::start(command.args([
-        "--nickname",
-        nickname,
-        "--room",
-        room,
-        "--listen",
-        "127.0.0.1:0",
-    ]))
+    InTerminal::start(command.args(["--nickname", nickname, "--room", room]))
 }
 
 fn send_signal(to: &InTerminal, name: &str) {
@@ -204,4 +197,48 @@ fn chat_lists_a_participant_again_after_a_recovery() {
     bob.sees(&["Bob", "1 here"], &["Alice"]);
     let mut dan = participant("Dan", &room);
     dan.sees(&["Bob", "Dan", "2 here"], &[]);
+}
+
+/// Ends and restarts each participant with `end`, and then all of them.
+fn restart_each_participant_and_then_all(room: &str, end: impl Fn(&mut InTerminal)) {
+    const NICKNAMES: [&str; 3] = ["Alice", "Bob", "Carol"];
+    let room = format!("{room} {}", std::process::id());
+    let say = |all: &mut [InTerminal; 3], speaker: usize, text: &str| {
+        all[speaker].sees(&[" here"], &[]);
+        all[speaker].type_in(&format!("{text}\r"));
+        for participant in all {
+            participant.sees(&[&format!("{}: {text}", NICKNAMES[speaker])], &[]);
+        }
+    };
+    let start_all = || {
+        let mut all = NICKNAMES.map(|nickname| participant(nickname, &room));
+        all[0].sees(&["3 here"], &[]);
+        say(&mut all, 0, "hello");
+        all
+    };
+    let mut all = start_all();
+    for (index, nickname) in NICKNAMES.into_iter().enumerate() {
+        end(&mut all[index]);
+        all[index] = participant(nickname, &room);
+        say(&mut all, index, "back again");
+        all[index].sees(&["Alice: hello"], &[]);
+    }
+    all.iter_mut().for_each(end);
+    start_all();
+}
+
+#[test]
+fn chat_continues_after_ctrl_c() {
+    restart_each_participant_and_then_all("ctrl-c", |participant| {
+        participant.type_in("\x03");
+        assert!(participant.ends().success());
+    });
+}
+
+#[test]
+fn chat_continues_after_a_kill() {
+    restart_each_participant_and_then_all("kill", |participant| {
+        send_signal(participant, "KILL");
+        participant.ends();
+    });
 }
