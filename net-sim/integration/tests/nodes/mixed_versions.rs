@@ -73,7 +73,9 @@ fn nodes_create_groups_during_a_rolling_upgrade_and_a_rollback() {
         _ => with_wire_version(builder, WireVersion::V17),
     };
     let deployment = Deployment::new("app", app).replicas(3).configure(release);
-    let simulation = Simulation::new(1).duration(Duration::from_secs(600));
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .duration(Duration::from_secs(600));
     let simulation = simulation.deployment(deployment).script(move |control| {
         let maps = maps.clone();
         async move {
@@ -92,7 +94,9 @@ fn nodes_create_groups_during_a_rolling_upgrade_and_a_rollback() {
 /// The voter never restarts, so it has no successor.
 fn inspected_wait(version: WireVersion) -> Waiting {
     let seen = Rc::new(RefCell::new(None));
-    let simulation = Simulation::new(1).duration(Duration::from_secs(300));
+    let simulation = Simulation::new(1)
+        .without_tokio_timers()
+        .duration(Duration::from_secs(300));
     let waiter = simulation.peer_id("waiter");
     let open_after = |delay| {
         move |network: Network| async move {
