@@ -95,25 +95,7 @@ impl Plan {
         let group = find(report, group)?;
         let name = &group.name;
         let (peers, operation, effect) = match action {
-            Action::Create => {
-                if let Some(member) = group
-                    .members
-                    .iter()
-                    .find(|it| group.voters.contains(&it.peer))
-                {
-                    return Err(format!(
-                        "group {name} exists on peer {}; if it has lost its quorum, run `smalti group recover`",
-                        member.peer.short()
-                    ));
-                }
-                let peer = candidate(group)?;
-                let effect = format!(
-                    "peer {} creates group {name} EMPTY.\n\
-                     This deletes no data. If the old members return, their data can replace the empty group, or the two generations conflict.",
-                    peer.short()
-                );
-                (vec![peer], Operation::Create, effect)
-            }
+            Action::Create => create(group)?,
             Action::Delete => {
                 if group.members.iter().any(|it| it.conflict.is_some()) {
                     return Err(OperationRefused::InConflict.to_string());
@@ -237,6 +219,7 @@ impl Plan {
         let group = report.groups.iter().find(|it| it.id == self.group)?;
         let leader = group.leader.filter(|_| group.missing.is_none())?;
         let is_done = match self.operation {
+            Operation::Create => group.members.iter().any(|it| it.online),
             Operation::TransferLeadership => !self.peers.contains(&leader),
             Operation::Remove(voter) => !group.voters.contains(&voter),
             // Wait until only one leader remains. The discarded generation still has a leader until
@@ -276,6 +259,34 @@ fn stranded(group: &Group) -> Vec<PeerId> {
 fn missing_events(group: &Group, peer: PeerId) -> Option<Range<u64>> {
     let member = group.members.iter().find(|member| member.peer == peer)?;
     member.unavailable.as_ref()?.missing_events.clone()
+}
+
+/// Returns the member to contact, the operation and its effect for `create`.
+fn create(group: &Group) -> Result<(Vec<PeerId>, Operation, String), String> {
+    let name = &group.name;
+    let mut members = group.members.iter();
+    let voter = members.find(|it| group.voters.contains(&it.peer));
+    // A creator that has lost its bootstrap peers leads a generation that it cannot confirm.
+    let unconfirmed = group.members.iter().find(|it| {
+        let is_waiting = it.unavailable.as_ref().is_some_and(|it| it.is_candidate);
+        is_waiting && group.leader == Some(it.peer)
+    });
+    let peer = match (unconfirmed, voter) {
+        (Some(leader), _) => leader.peer,
+        (None, Some(voter)) => {
+            return Err(format!(
+                "group {name} exists on peer {}; if it has lost its quorum, run `smalti group recover`",
+                voter.peer.short()
+            ));
+        }
+        (None, None) => candidate(group)?,
+    };
+    let effect = format!(
+        "peer {} creates group {name} EMPTY.\n\
+         This deletes no data. If the old members return, their data can replace the empty group, or the two generations conflict.",
+        peer.short()
+    );
+    Ok((vec![peer], Operation::Create, effect))
 }
 
 /// Returns the member to contact, the operation and its effect for `declare-lost`.
@@ -505,6 +516,22 @@ mod tests {
                 "done: 0101010101 leads group prices; its voters are 0101010101, 0202020202";
             assert_eq!(plan.outcome(&after).as_deref(), Some(outcome));
         }
+    }
+
+    #[test]
+    fn create_contacts_a_leader_that_cannot_confirm_its_generation() {
+        let refusal = Plan::new(&report(true), PRICES, &Action::Create).unwrap_err();
+        assert!(refusal.contains("exists on peer"), "{refusal}");
+        let mut before = report(true);
+        let waiting = smalti::groups::Waiting::Unreachable([].into());
+        let forming = smalti::groups::Unavailable::Forming(Some(waiting));
+        for member in &mut before.groups[0].members {
+            member.online = false;
+            member.unavailable = Some((&forming).into());
+        }
+        let plan = Plan::new(&before, PRICES, &Action::Create).unwrap();
+        assert_eq!(plan.peers, [peer(2)]);
+        assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
     }
 
     #[test]

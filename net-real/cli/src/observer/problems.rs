@@ -401,6 +401,29 @@ mod tests {
     }
 
     #[test]
+    fn an_outage_does_not_hide_a_wait_that_requires_an_operator() {
+        use smalti::groups::Waiting;
+
+        let missing = || [id(3).short().into()].into();
+        let first_sync = Waiting::FirstSync {
+            peer: id(2),
+            unreachable: missing(),
+        };
+        let voters = Waiting::MissingVoters([id(3)].into());
+        for waiting in [voters, Waiting::Unreachable(missing()), first_sync] {
+            let mut report = report(2);
+            let group = &mut report.groups[0];
+            group.id = smalti::GroupKey::named("orders").group_id(None);
+            group.voters.clear();
+            group.members[0].unavailable = Some(Reason::from(&Unavailable::Forming(Some(waiting))));
+            let problem = report.find_problems().pop().unwrap();
+            for part in ["(0303030303)", "`smalti group create group:orders`"] {
+                assert!(problem.contains(part), "{problem}");
+            }
+        }
+    }
+
+    #[test]
     fn a_crashed_client_is_no_problem_once_it_has_restarted() {
         for (old, new, uptime_ms, problems) in [
             (Some("agent"), Some("agent"), 900, 0),

@@ -59,6 +59,11 @@ impl Node {
         self.line.parse().unwrap()
     }
 
+    /// Returns the part of the node's default name that follows the host name.
+    pub(crate) fn name_suffix(&self) -> String {
+        format!("/{}", self.address().addresses[0])
+    }
+
     pub(crate) fn signal(&self, signal: &str) {
         send_signal(self.pid(), signal);
     }
@@ -124,7 +129,7 @@ fn inspect_prints_a_table_with_reported_tag_names() {
     let table = text(&output.stdout);
     let lines: Vec<&str> = table.lines().collect();
     assert!(lines[0].starts_with("PEER "));
-    assert!(lines[1].starts_with(&a.line[..10]));
+    assert!(lines[1].contains(&a.name_suffix()), "{table}");
     for tag in ["red", "blue", "green"] {
         assert!(lines[1].contains(tag), "{table}");
     }
@@ -147,7 +152,7 @@ fn inspect_shows_the_disk_of_a_node_with_a_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn inspect_names_the_bootstrap_peers_that_a_group_waits_for() {
+async fn inspect_names_the_missing_bootstrap_peers_and_the_command_that_ends_the_wait() {
     let known = Node::start(&["-n", "waiting", LISTEN[0], LISTEN[1]]);
     // The group waits, because only one of the two bootstrap peers is reachable, which is not a
     // majority.
@@ -161,26 +166,35 @@ async fn inspect_names_the_bootstrap_peers_that_a_group_waits_for() {
         .await
         .unwrap();
     let orders = Map::<String, u64>::writer(&waits, StoreId::from("orders")).await;
-    let _orders = orders.unwrap();
+    let orders = orders.unwrap();
 
-    let expected = format!(
-        "no quorum of the bootstrap peers is reachable ({})",
-        absent.short()
-    );
+    let expected = [
+        format!("is reachable ({})", absent.short()),
+        "`smalti group create map:orders`".to_owned(),
+    ];
+    let run = async |command: &[&str], bootstrap: &str| {
+        let output = tokio::process::Command::from(smalti(command))
+            .args(["-n", "waiting", "-b", bootstrap, LISTEN[0], LISTEN[1]])
+            .output();
+        let output = output.await.unwrap();
+        text(&output.stdout) + &text(&output.stderr)
+    };
     bounded(async {
         loop {
-            let arguments = ["-n", "waiting", "-b", &known.line, LISTEN[0], LISTEN[1]];
-            let output = tokio::process::Command::from(smalti(&["inspect"]))
-                .args(arguments)
-                .output()
-                .await
-                .unwrap();
-            if text(&output.stdout).contains(&expected) {
+            let printed = run(&["inspect"], &known.line).await;
+            if expected.iter().all(|it| printed.contains(it)) {
                 return;
             }
         }
     })
     .await;
+
+    // The command also works if no bootstrap peer is left.
+    drop(known);
+    let create = ["group", "create", "map:orders", "--yes"];
+    let printed = run(&create, &waits.local().addr().to_string()).await;
+    assert!(printed.contains("done: "), "{printed}");
+    orders.insert("first".to_owned(), 1).await.unwrap();
     waits.shutdown().await;
 }
 
@@ -628,8 +642,8 @@ fn network_secret_allows_bootstrap_by_address_alone() {
         let output = inspect(&[&secret[..], &["-b", &at]].concat());
         assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
         let table = text(&output.stdout);
-        assert!(table.contains(&a.line[..10]), "{table}");
-        if table.contains(&b.line[..10]) {
+        assert!(table.contains(&a.name_suffix()), "{table}");
+        if table.contains(&b.name_suffix()) {
             break;
         }
         assert!(started.elapsed() < Duration::from_secs(20), "{table}");

@@ -561,5 +561,5 @@ fn inspect_finds_a_node_using_the_dht() {
     let mut inspect = smalti(&["inspect", "--timeout", "90"]);
     let output = inspect.args(options).output().unwrap();
     let table = String::from_utf8_lossy(&output.stdout);
-    assert!(table.contains(&node.line[..10]), "{output:?}");
+    assert!(table.contains(&node.name_suffix()), "{output:?}");
 }

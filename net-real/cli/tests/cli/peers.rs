@@ -38,7 +38,7 @@ fn other_commands_are_neither_peers_nor_problems() {
     node.process.wait().unwrap();
     let about_peers: Vec<_> = logged.lines().filter(|it| it.contains("peer=")).collect();
     assert!(
-        matches!(about_peers[..], [it] if it.contains(&peer.line[..10])),
+        matches!(about_peers[..], [it] if it.contains(&peer.name_suffix())),
         "{logged}"
     );
 }
