@@ -129,6 +129,17 @@ impl<'a> ProcessCluster<'a> {
         }
     }
 
+    /// Returns a cluster on loopback without running nodes, whose nodes join this one through node
+    /// 1. They have data directories and their own history, and their numbers end at `last`.
+    pub(crate) fn guests(&self, last: u32) -> Result<Self, Failure> {
+        let mut hosts = Hosts::loopback(last)?;
+        if let Hosts::Loopback(addresses) = &mut hosts {
+            addresses[0] = self.env.hosts.address(1);
+        }
+        let env = RunEnv { hosts, ..self.env };
+        Ok(Self::new(env, last, Storage::Durable))
+    }
+
     pub(crate) const fn is_durable(&self) -> bool {
         matches!(self.storage, Storage::Durable)
     }

@@ -16,6 +16,7 @@ mod schedule;
 mod settings;
 mod soak;
 mod switch;
+mod upgrade;
 mod versions;
 
 use std::net::SocketAddr;

@@ -8,7 +8,7 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, Options, disks, kill_all, orders, settings, soak, versions};
+use crate::{Failure, Options, disks, kill_all, orders, settings, soak, upgrade, versions};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -45,8 +45,8 @@ pub(crate) enum Schedule {
     RollingNewKeys,
     /// Like `rolling`, but change some settings at each restart, until no default setting remains
     Settings,
-    /// Like `rolling`, but upgrade from another build of this tool and then roll back; requires
-    /// --other
+    /// Like `rolling`, but upgrade from another build of this tool and then roll back, while
+    /// further nodes create groups; requires --other
     Upgrade,
     /// Kill the bootstrap peer and restart it after 10 s
     BootstrapGone,
@@ -137,7 +137,7 @@ impl Schedule {
         }
         match self {
             Self::Settings => return change_all_settings(cluster),
-            Self::Upgrade => return upgrade_and_roll_back(cluster),
+            Self::Upgrade => return upgrade::upgrade_and_roll_back(cluster),
             _ => {}
         }
         let begun = Instant::now();
@@ -223,12 +223,22 @@ fn rolling_restart(
     change: impl Fn(&mut StartParameters),
 ) -> Result<bool, Failure> {
     for number in 1..=cluster.size {
-        cluster.wait_until_others_are_ready(number)?;
-        cluster.shut_down(number, comes_back)?;
-        change(cluster.start_of(number));
-        cluster.start(number)?;
+        restart(cluster, number, comes_back, &change)?;
     }
     cluster.all_write()
+}
+
+/// Restarts a node gracefully once the others are ready, and applies `change` while it is down.
+pub(crate) fn restart(
+    cluster: &mut ProcessCluster<'_>,
+    number: u32,
+    comes_back: bool,
+    change: impl Fn(&mut StartParameters),
+) -> Result<(), Failure> {
+    cluster.wait_until_others_are_ready(number)?;
+    cluster.shut_down(number, comes_back)?;
+    change(cluster.start_of(number));
+    cluster.start(number)
 }
 
 fn change_all_settings(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
@@ -239,18 +249,6 @@ fn change_all_settings(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> 
         cluster.fault(format!("change {names}"));
         changed = next;
         if !rolling_restart(cluster, true, |start| start.changed = changed)? {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// Performs a rolling restart with this build, and then one with the other build.
-fn upgrade_and_roll_back(cluster: &mut ProcessCluster<'_>) -> Result<(), Failure> {
-    for is_other in [false, true] {
-        let which = if is_other { "the other" } else { "this" };
-        cluster.fault(format!("switch to {which} build"));
-        if !rolling_restart(cluster, true, |start| start.is_other = is_other)? {
             break;
         }
     }
