@@ -116,7 +116,8 @@ async fn a_member_discards_a_large_state_without_blocking_the_executor() {
         let winner = padded(&first).join().await.unwrap();
         winner.execute(String::new()).await.unwrap();
         let second = small_node(None).build().await.unwrap();
-        let discarding = ConsensusConfig::default().with_recover_after(Duration::from_secs(60));
+        let discarding =
+            ConsensusConfig::default().with_recover_after(std::time::Duration::from_secs(60));
         let loser = padded(&second).with_consensus_config(discarding);
         let loser = loser.join().await.unwrap();
         assert!(compact(&loser, &loser).await > 1);
