@@ -8,6 +8,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 
 use super::list::BootstrapList;
+use super::messages::LastIds;
 use super::seats::{Seats, Surroundings};
 
 #[derive(Debug)]
@@ -18,15 +19,14 @@ pub(super) struct Contact {
 }
 
 impl Contact {
-    /// Returns the only node of `list` as a contact, if its key changes at each start.
-    pub(super) fn of(list: &BootstrapList, around: Surroundings<'_>) -> Option<Self> {
-        let peer = list.only_peer()?;
+    /// Returns `peer` as a contact, if its key changes at each start.
+    pub(super) fn of(peer: PeerId, around: Surroundings<'_>) -> Option<Self> {
         let entry = around.directory.get(&peer)?;
         // Safety: a peer with a stable key can return, and nodes that start later still list it.
         let is_contact = entry.has_fresh_key || mutant!(around.config, StablePeerReplaced);
         (is_contact && peer != around.config.local).then(|| Self {
             peer,
-            list: list.clone(),
+            list: BootstrapList::of([peer]),
         })
     }
 
@@ -50,10 +50,53 @@ impl Contact {
         }
         // The contact may have ended before it could take over the list of its own contact.
         if !around.links.answers(&self.peer)
-            && let Some(next) = Self::of(&self.list, around)
+            && let Some(next) = self.list.only_peer().and_then(|it| Self::of(it, around))
         {
             *self = next;
         }
         None
+    }
+}
+
+/// The keys under which a node stores a takeover. They cannot be DNS names, which have a port.
+const CONTACT_KEY: &str = "contact";
+const SEAT_KEY: &str = "seat";
+const LISTED_KEY: &str = "listed";
+
+/// The list that has replaced a contact. A node with a data directory stores it, because its
+/// configuration still names the contact when it restarts.
+pub(super) enum Takeover {
+    List(Contact),
+    Seats(Seats),
+}
+
+impl Takeover {
+    pub(super) fn store_list(contact: PeerId, list: &BootstrapList) -> LastIds {
+        let entries = list.peers().map(|it| (format!("{LISTED_KEY} {it}"), it));
+        entries.chain([(CONTACT_KEY.to_owned(), contact)]).collect()
+    }
+
+    pub(super) fn store_seats(contact: PeerId, seats: &Seats) -> LastIds {
+        let key = |peer| match seats.name_of(&peer) {
+            Some(name) => format!("{SEAT_KEY} {peer} {name}"),
+            None => format!("{SEAT_KEY} {peer}"),
+        };
+        let entries = seats.peers().map(|it| (key(it), it));
+        entries.chain([(CONTACT_KEY.to_owned(), contact)]).collect()
+    }
+
+    /// Returns the takeover of an earlier run that listed the same `contact`.
+    pub(super) fn load(contact: PeerId, stored: &LastIds) -> Option<Self> {
+        stored.get(CONTACT_KEY).filter(|it| **it == contact)?;
+        let with = |kind| stored.iter().filter(move |(key, _)| key.starts_with(kind));
+        if with(LISTED_KEY).next().is_some() {
+            return Some(Self::List(Contact {
+                peer: contact,
+                list: BootstrapList::of(with(LISTED_KEY).map(|(_, peer)| *peer)),
+            }));
+        }
+        let seats =
+            with(SEAT_KEY).map(|(key, peer)| (*peer, key.split(' ').nth(2).map(Into::into)));
+        Some(Self::Seats(Seats::restored(seats)))
     }
 }

@@ -15,6 +15,7 @@ use super::messages::{
 };
 use super::peers::Peers;
 use super::registrar::Registrar;
+use super::table::Duty;
 
 /// The resolution of the timeouts while a group waits or the registrar does not serve yet.
 const TICK: Duration = Duration::from_millis(250);
@@ -277,6 +278,11 @@ impl Bootstrap {
             let stage = self.stage(now);
             let list = self.peers.list().clone();
             self.registrar.set_status(RegistrarStatus { list, stage });
+            self.registrar.duty = if self.peers.is_bystander() && !self.is_listed() {
+                Duty::None
+            } else {
+                Duty::RemembersVoters
+            };
         } else {
             self.peers.stop();
         }

@@ -93,7 +93,8 @@ pub struct StoredTable {
     pub(super) last_ids: LastIds,
 }
 
-/// The id that last answered for each entry of the bootstrap list that is the name of one node.
+/// The id that last answered for each entry of the bootstrap list that is the name of one node, or
+/// the ids of a [takeover](super::contact::Takeover).
 pub(super) type LastIds = BTreeMap<String, PeerId>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

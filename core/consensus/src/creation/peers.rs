@@ -8,7 +8,7 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::wire::HostAddr;
 
-use super::contact::Contact;
+use super::contact::{Contact, Takeover};
 use super::directory::Directory;
 use super::io::{Config, ListEntry, Output};
 use super::links::{Down, RETRY, RegistrarLink, RegistrarLinks};
@@ -113,7 +113,15 @@ impl Peers {
     /// nodes must be known before those become unreachable.
     pub(super) fn is_following(&self, now: Instant) -> bool {
         let is_derived = !matches!(self.source, ListSource::Configuration);
-        !self.config.is_short_lived && (is_derived || self.configured_contact(now).is_some())
+        !self.config.is_short_lived
+            && (is_derived
+                || self.configured_contact(now).is_some()
+                || self.stored_takeover().is_some())
+    }
+
+    /// Returns whether the node uses seats, and neither holds nor is about to take one itself.
+    pub(super) fn is_bystander(&self) -> bool {
+        matches!(&self.source, ListSource::Seats(seats) if seats.excludes(&self.config.local))
     }
 
     /// Returns the registrars whose tables the node needs before it changes its seats.
@@ -157,7 +165,14 @@ impl Peers {
             };
             name.map_or_else(|| peer.short(), |name| format!("{} [{name}]", peer.short()))
         };
-        self.unreachable_as(describe).into_iter().map(|it| it.0)
+        let own = self.unreachable_as(describe).into_iter().map(|it| it.0);
+        // Only the registrar itself knows the addresses at which none of its peers answers.
+        let has_gap = |peer: &&PeerId| {
+            let status = self.status(peer).filter(|_| **peer != self.config.local);
+            status.is_some_and(|it| !it.list.is_unanimous(|_| true))
+        };
+        let incomplete = self.listed.iter().filter(has_gap);
+        own.chain(incomplete.map(|peer| format!("a bootstrap peer of {}", peer.short())))
     }
 
     fn unreachable_as(&self, describe: impl Fn(&PeerId) -> String) -> Vec<(String, Instant)> {
@@ -382,6 +397,15 @@ impl Peers {
 
     /// Records the id of each name that has one address, and forgets those of other entries.
     fn update_last_ids(&mut self) {
+        if let Some(contact) = self.only_listed_id().filter(|_| self.config.has_disk) {
+            self.last_ids = match &self.source {
+                ListSource::Contact(it) => Takeover::store_list(contact, &it.list),
+                ListSource::Seats(seats) => Takeover::store_seats(contact, seats),
+                ListSource::Configuration if self.stored_takeover().is_some() => return,
+                ListSource::Configuration => LastIds::new(),
+            };
+            return;
+        }
         let last_id = |entry: &ListEntry| {
             let ListEntry::Names(hosts) = entry else {
                 return None;
@@ -501,14 +525,36 @@ impl Peers {
         list
     }
 
-    /// Returns the contact, if the configuration names nothing but its id. An address remains valid
-    /// when its node restarts, so such an entry is never replaced.
+    /// Returns the id of a possible contact, if the configuration names nothing else. An address
+    /// remains valid when its node restarts, so such an entry is never replaced.
+    fn only_listed_id(&self) -> Option<PeerId> {
+        let mut ids = self.config.list.iter().map(|entry| match entry {
+            ListEntry::Peer { id, .. } => Some(*id),
+            _ => None,
+        });
+        let first = ids.next()??;
+        (self.config.expect.is_none() && ids.all(|it| it == Some(first))).then_some(first)
+    }
+
     fn configured_contact(&self, now: Instant) -> Option<Contact> {
-        let has_id = |entry: &ListEntry| matches!(entry, ListEntry::Peer { .. });
-        if self.config.expect.is_some() || !self.config.list.iter().all(has_id) {
-            return None;
+        Contact::of(self.only_listed_id()?, self.surroundings(now))
+    }
+
+    fn stored_takeover(&self) -> Option<Takeover> {
+        Takeover::load(self.only_listed_id()?, &self.last_ids)
+    }
+
+    /// Returns the list that replaces the configured one now, if any.
+    fn takeover(&self, now: Instant) -> Option<Takeover> {
+        let contact = self.only_listed_id()?;
+        // A running contact has a newer list than the stored one.
+        match self
+            .stored_takeover()
+            .filter(|_| !self.links.answers(&contact))
+        {
+            Some(stored) => self.surroundings(now).is_silent(&contact).then_some(stored),
+            None => self.configured_contact(now).map(Takeover::List),
         }
-        Contact::of(&self.configured_list(now), self.surroundings(now))
     }
 
     /// Computes the list, and returns the registrars to which the node needs links.
@@ -518,8 +564,11 @@ impl Peers {
         let around = self.surroundings(now);
         match source {
             ListSource::Configuration => {
-                if let Some(contact) = self.configured_contact(now) {
-                    self.source = ListSource::Contact(contact);
+                if let Some(takeover) = self.takeover(now) {
+                    match takeover {
+                        Takeover::List(contact) => self.source = ListSource::Contact(contact),
+                        Takeover::Seats(seats) => self.use_seats(seats),
+                    }
                     return self.update_list(now);
                 }
                 self.list = self.configured_list(now);

@@ -12,7 +12,7 @@ use super::messages::{
     RegistrarStage, RegistrarStatus, Row, Statement, StoredTable, ToClient, ToRegistrar, View,
 };
 use super::proof::GENERATIONS_MAX;
-use super::table::{GroupRows, Moment, TrackedRow};
+use super::table::{Duty, GroupRows, Moment, TrackedRow};
 use super::{FAILURE_TIMEOUT, HEARTBEAT_INTERVAL, LINK_TIMEOUT};
 use crate::driver::{Claim, Unconfirmed};
 use crate::entries::Deletions;
@@ -85,6 +85,7 @@ pub(super) struct Registrar {
     disk: TableStore,
     /// Whether a client lists this node by a DNS name.
     pub(super) is_listed_by_name: bool,
+    pub(super) duty: Duty,
     pub(super) outputs: VecDeque<Output>,
 }
 
@@ -119,6 +120,7 @@ impl Registrar {
             sweep_at: now + SWEEP_INTERVAL,
             disk: TableStore::default(),
             is_listed_by_name: false,
+            duty: Duty::RemembersVoters,
             outputs: VecDeque::new(),
         };
         if stored.is_serving {
@@ -209,10 +211,8 @@ impl Registrar {
                 // Clear the row but retain it until it expires. Otherwise, a sync could import an
                 // older row of the same node.
                 if let Some(slot) = entry.and_then(|entry| entry.slots.get_mut(&peer)) {
-                    slot.row.claim = Claim::None;
-                    slot.row.is_attempt = false;
+                    slot.clear(now);
                     slot.row.sequence = sequence;
-                    slot.last_contact = Some(Moment::new(now, Duration::ZERO));
                     self.dirty.insert(group);
                 }
             }
@@ -274,7 +274,8 @@ impl Registrar {
         self.sweep_at = self.sweep_at.min(last_contact + LINK_TIMEOUT);
     }
 
-    /// Removes the rows of a run that has left the network.
+    /// Clears the rows of a run that has left the network. Until they expire, they still prove
+    /// that the run's predecessor has ended.
     ///
     /// A node sends leave messages only to its current registrars. Without this method, a registrar
     /// that has imported the rows in its first sync would retain them.
@@ -284,9 +285,9 @@ impl Registrar {
         }
         self.departed.insert(peer, (incarnation, now));
         for (group, entry) in &mut self.table {
-            let slot = entry.slots.get(&peer);
-            if slot.is_some_and(|slot| slot.row.incarnation == incarnation) {
-                entry.slots.remove(&peer);
+            let slot = entry.slots.get_mut(&peer);
+            if let Some(slot) = slot.filter(|slot| slot.row.incarnation == incarnation) {
+                slot.clear(now);
                 self.dirty.insert(*group);
             }
         }
@@ -329,7 +330,7 @@ impl Registrar {
             entry.learn_name(&statement.name);
         }
         watch.deleted = statement.deleted;
-        entry.expire(now, &self.config);
+        entry.expire(now, self.duty, &self.config);
         // Accept an attempt only if the version is unchanged, which proves that the registrar has
         // learned of no other attempt or member since the query. Checking that the group has no
         // rows would not prove this, because a row can expire or be lost in a restart.
@@ -561,7 +562,7 @@ impl Registrar {
     pub(super) fn flush(&mut self, now: Instant) {
         while let Some(group) = self.dirty.pop_first() {
             let mut entry = self.table.remove(&group).unwrap_or_default();
-            entry.expire(now, &self.config);
+            entry.expire(now, self.duty, &self.config);
             self.store(group, &entry);
             self.send_views(now, group, &entry);
             if !entry.is_empty() {

@@ -14,7 +14,7 @@ use smalti_base::time::{Duration, Instant};
 use super::LINK_TIMEOUT;
 use super::directory::Directory;
 use super::io::Config;
-use super::links::RegistrarLinks;
+use super::links::{RETRY, RegistrarLinks};
 
 /// The number of seats in a network that has enough nodes.
 const SEAT_COUNT: usize = 3;
@@ -42,7 +42,7 @@ pub(super) struct Surroundings<'a> {
 }
 
 impl Surroundings<'_> {
-    fn is_silent(&self, peer: &PeerId) -> bool {
+    pub(super) fn is_silent(&self, peer: &PeerId) -> bool {
         self.links.downtime(self.now, peer) >= SILENCE
     }
 
@@ -71,6 +71,12 @@ impl Surroundings<'_> {
         later.map(|(other, _)| other).collect()
     }
 
+    /// Returns whether `peer` answers, and has a seat other than this node.
+    fn is_established(&self, peer: &PeerId) -> bool {
+        let status = self.links.status(peer);
+        status.is_some_and(|it| it.list.peers().any(|seat| seat != self.config.local))
+    }
+
     /// Returns whether the connected registrars include a quorum of `seats`.
     fn has_quorum(&self, seats: &BTreeSet<PeerId>) -> bool {
         let mut agreeing = self.links.connected().collect();
@@ -97,8 +103,27 @@ impl Seats {
         seats
     }
 
+    /// Returns the seats of an earlier run, each with the name of its node.
+    pub(super) fn restored(seats: impl Iterator<Item = (PeerId, Option<Arc<str>>)>) -> Self {
+        let holder = |name| SeatHolder {
+            name,
+            has_departed: false,
+        };
+        let holders = BTreeMap::from_iter(seats.map(|(peer, name)| (peer, holder(name))));
+        Self {
+            has_begun: !holders.is_empty(),
+            holders,
+            tables: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         self.holders.keys().copied()
+    }
+
+    /// Returns whether there are seats, and the node neither holds one nor reads tables to take one.
+    pub(super) fn excludes(&self, local: &PeerId) -> bool {
+        !self.holders.is_empty() && !self.holders.contains_key(local) && self.tables.is_empty()
     }
 
     pub(super) fn name_of(&self, peer: &PeerId) -> Option<&str> {
@@ -128,7 +153,8 @@ impl Seats {
         self.remove_unreachable(around);
         let tables = std::mem::take(&mut self.tables);
         if self.holders.is_empty() {
-            self.replace(self.first_seat(around, &oldest), around.directory);
+            let first = self.first_seat(around, &oldest, &mut wanted);
+            self.replace(first, around.directory);
         }
         if !self.holders.is_empty() && around.directory.has_searched {
             self.move_towards(around, &oldest, &tables, &mut wanted);
@@ -172,13 +198,28 @@ impl Seats {
     }
 
     /// Returns the only seat of a node that has none, once that is known.
-    fn first_seat(&self, around: Surroundings<'_>, oldest: &[PeerId]) -> Option<PeerId> {
+    fn first_seat(
+        &self,
+        around: Surroundings<'_>,
+        oldest: &[PeerId],
+        wanted: &mut BTreeSet<PeerId>,
+    ) -> Option<PeerId> {
         let (first, others) = oldest.split_first()?;
         let local = around.config.local;
         if *first != local {
-            // This does not wait for the search, so that a partition in the meantime does not
-            // leave the node to choose itself. The older node has no quorum until it has searched.
-            return around.links.answers(first).then_some(*first);
+            // A new node needs a seat soon, or a partition would leave it to choose itself. It does
+            // not wait for its search, because the older node has no quorum until that has searched.
+            if around.links.answers(first) || self.has_begun {
+                return around.links.answers(first).then_some(*first);
+            }
+            // Nor does it wait for crashed nodes to become silent, if an older node has seats.
+            let ranked = around.directory.ranked().take(DIALLED_MAX);
+            let older = Vec::from_iter(ranked.take_while(|it| *it != local));
+            let is_late = |it| around.links.downtime(around.now, it) >= RETRY.nth(0);
+            if older.iter().any(is_late) {
+                wanted.extend(&older);
+            }
+            return older.into_iter().find(|it| around.is_established(it));
         }
         if !around.directory.has_searched {
             return None;
@@ -187,8 +228,8 @@ impl Seats {
         // own, so it begins with a node that has seats, whose tables it then reads.
         if !self.has_begun && !mutant!(around.config, NewNodeSeatsItself) {
             for peer in others {
-                let list = &around.links.status(peer)?.list;
-                if list.peers().any(|it| it != local) {
+                around.links.status(peer)?;
+                if around.is_established(peer) {
                     return Some(*peer);
                 }
             }
@@ -211,20 +252,29 @@ impl Seats {
         };
         let target = BTreeSet::from_iter(oldest.iter().copied().take(size));
         let seats = BTreeSet::from_iter(self.peers());
-        // Safety: two seats never become one, because their nodes could choose different ones.
-        if target == seats || target.len() < seats.len() {
-            return;
-        }
         let involved = links.listed_by(config.local, seats.union(&target).copied());
         wanted.extend(&involved);
+        let has_quorum = around.has_quorum(&seats);
         // Safety: a majority is not enough. A seat that still lists an unreachable node could form
         // a quorum with that node, while this node forms another one with the new seats.
         let listed = links.listed_by(config.local, self.peers());
         let is_whole = listed.iter().all(|it| links.answers(it))
-            || (mutant!(config, SeatsMoveWithMajority) && around.has_quorum(&seats));
-        // The others have moved on while this node was unreachable.
-        let rejoins = || !around.has_quorum(&seats) && around.has_quorum(&target);
-        if !target.iter().all(|it| links.answers(it)) || !(is_whole || rejoins()) {
+            || (mutant!(config, SeatsMoveWithMajority) && has_quorum);
+        let may_move = match (has_quorum, around.has_quorum(&target)) {
+            (true, false) => false,
+            // The others have moved on while this node was unreachable.
+            (false, true) => true,
+            _ => is_whole,
+        };
+        // Safety: two seats never become one, because their nodes could choose different ones.
+        let is_new = target != seats && target.len() >= seats.len();
+        if !(may_move && is_new && target.iter().all(|it| links.answers(it))) {
+            // A node that has missed the departure of its seats would wait forever. Another node
+            // that has a quorum is safe as the only seat, because it counts only with that quorum.
+            let mut others = oldest.iter().copied().filter(|it| *it != config.local);
+            if !has_quorum && let Some(peer) = others.find(|it| around.has_quorum(&[*it].into())) {
+                self.replace([peer], around.directory);
+            }
             return;
         }
         // Safety: the table of a new seat must include the groups whose members are down.

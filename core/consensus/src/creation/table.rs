@@ -45,6 +45,13 @@ pub(super) struct TrackedRow {
 }
 
 impl TrackedRow {
+    /// Withdraws the claim and the attempt, so that the row blocks nothing and expires.
+    pub(super) fn clear(&mut self, now: Instant) {
+        self.row.claim = Claim::None;
+        self.row.is_attempt = false;
+        self.last_contact = Some(Moment::new(now, Duration::ZERO));
+    }
+
     /// Returns the time since the node's last message, which is zero while its session is open.
     fn silence(&self, now: Instant) -> Duration {
         self.last_contact.map_or(Duration::ZERO, |it| it.age(now))
@@ -58,6 +65,15 @@ struct NamedRun {
     name: Digest,
     uptime: Duration,
     silence: Duration,
+}
+
+/// Whether other nodes rely on a registrar's rows of in-memory voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    RemembersVoters,
+    /// The registrar has no seat and no client, so it would never learn that a voter has ended. It
+    /// reads the tables of the seats before it takes one.
+    None,
 }
 
 /// The maximum number of characters of a group's name that a registrar stores.
@@ -161,7 +177,7 @@ impl GroupRows {
 
     /// Removes the rows of nodes that have a successor with the same name, and those of silent
     /// nodes that cannot be voters of an in-memory group.
-    pub(super) fn expire(&mut self, now: Instant, config: &Config) {
+    pub(super) fn expire(&mut self, now: Instant, duty: Duty, config: &Config) {
         if self.members(&Deletions::NONE).next().is_none() {
             self.report = None;
         }
@@ -192,7 +208,7 @@ impl GroupRows {
                 && matches!(slot.row.claim, Claim::Member(_))
                 && report.is_none_or(|it| it.voters.contains(peer))
                 && !mutant!(config, VoterRegistrationExpires);
-            may_vote || silence < FAILURE_TIMEOUT
+            (may_vote && duty == Duty::RemembersVoters) || silence < FAILURE_TIMEOUT
         });
         // Safety: a durable registration never expires. A group whose members are down would
         // otherwise be created again, empty.

@@ -150,14 +150,16 @@ impl fmt::Display for Waiting {
             ),
             Self::Members { members, .. } => write!(
                 f,
-                "the durable group exists, but no member is reachable{}; start a member, or run \
-                 `smalti group restore` or `smalti group create` if no member will return",
+                "the durable group exists, but no member is reachable{}; start a member; if none will \
+                 return, wait until they have been silent for 60 s and run `smalti group restore` \
+                 or `smalti group create`",
                 ids(members)
             ),
             Self::CompetingGeneration(members) => write!(
                 f,
                 "another generation of the group is registered{}; restore the connection to its \
-                 members",
+                 members; if they will not return, wait until they have been silent for 60 s and \
+                 {GIVE_UP}",
                 ids(members)
             ),
             Self::JoinOnly => f.write_str(

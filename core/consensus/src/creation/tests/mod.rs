@@ -565,6 +565,8 @@ fn options_delay_the_creation() {
     assert_eq!(assert_waits(&mut cluster, 2, 100.0), Waiting::Expected(2));
     cluster.nodes[0].settings.needs_ticket = true;
     assert_eq!(assert_waits(&mut cluster, 0, 100.0), Waiting::Ticket);
+    (1..3).for_each(|node| cluster.leave(node));
+    cluster.run(0.0);
     cluster.group_input(0, GroupInput::Admitted);
     cluster.run(0.0);
     assert!(cluster.is_serving(0));

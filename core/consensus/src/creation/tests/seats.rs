@@ -74,9 +74,9 @@ fn a_namesake_that_has_run_beside_a_seat_is_no_successor(mutant: Option<Mutant>)
     let mut cluster = unlisted(1, mutant);
     cluster.nodes[1].config.name = Some("node-0".into());
     join(&mut cluster, 1, &[0]);
-    create(&mut cluster, 0);
     cluster.run(10.0);
     cluster.partition(&[0], &[1]);
+    create(&mut cluster, 0);
     assert_waits(&mut cluster, 1, 20.0);
 }
 
@@ -269,4 +269,78 @@ fn a_list_that_was_taken_over_follows_the_restarts_of_its_nodes() {
         cluster.run(12.0);
     }
     create(&mut cluster, 3);
+}
+
+#[test]
+fn a_node_with_a_disk_restarts_after_its_contact_has_left() {
+    for has_list in [false, true] {
+        let mut cluster = CreationCluster::new(4, &[], None);
+        let running: &[usize] = if has_list { &[1, 2, 3] } else { &[1, 2] };
+        if has_list {
+            cluster.nodes[3].config.has_disk = true;
+            cluster.start(&[3]);
+            start_with_peer(&mut cluster, 0, 3);
+        } else {
+            cluster.start(&[0]);
+        }
+        cluster.nodes[1].config.has_disk = true;
+        (1..3).for_each(|node| start_with_peer(&mut cluster, node, 0));
+        cluster.depart(0);
+        cluster.run(10.0);
+        join(&mut cluster, 1, running);
+        cluster.run(10.0);
+        create(&mut cluster, 1);
+    }
+}
+
+#[test]
+fn a_new_node_takes_a_seat_before_the_crashed_nodes_are_silent() {
+    let mut cluster = unlisted(6, None);
+    for node in 0..3 {
+        cluster.crash(node);
+        cluster.run(10.0);
+    }
+    create(&mut cluster, 3);
+    cluster.start_searching(&[6]);
+    cluster.learn(6, &[0, 1, 2, 3, 4, 5]);
+    cluster.queue(6, Input::Searched);
+    cluster.run(1.0);
+    cluster.partition(&[6], &[3, 4, 5]);
+    assert_waits(&mut cluster, 6, 30.0);
+}
+
+#[test]
+fn an_old_node_that_has_missed_the_departure_of_its_seats_follows_the_survivor() {
+    let mut cluster = unlisted(4, None);
+    cluster.partition(&[0], &[1, 2, 3]);
+    cluster.run(10.0);
+    for node in [1, 2] {
+        let (id, incarnation) = (cluster.id(node), cluster.nodes[node].config.incarnation);
+        cluster.crash(node);
+        for other in [2, 3].into_iter().filter(|it| *it > node) {
+            cluster.queue(other, Input::Catalog(vec![(id, None)]));
+            cluster.queue(other, Input::Departed(id, incarnation));
+        }
+        cluster.run(10.0);
+    }
+    cluster.held_links.clear();
+    cluster.run(5.0);
+    create(&mut cluster, 0);
+}
+
+#[test]
+fn a_former_seat_forgets_the_voters() {
+    let mut cluster = unlisted(5, None);
+    cluster.partition(&[2], &[0, 1, 3, 4]);
+    cluster.run(10.0);
+    create(&mut cluster, 4);
+    cluster.held_links.clear();
+    cluster.run(10.0);
+    // Only the current seats see that the voter has a successor.
+    join(&mut cluster, 4, &[0, 1, 2, 3]);
+    cluster.open(4, Claim::None);
+    cluster.run(100.0);
+    cluster.depart(0);
+    cluster.run(10.0);
+    create(&mut cluster, 4);
 }

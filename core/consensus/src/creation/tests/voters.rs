@@ -95,6 +95,7 @@ fn a_creation_waits_briefly_for_other_candidates(mutant: Option<Mutant>) {
     let mut cluster = started(3, 1, mutant);
     cluster.nodes[2].settings.needs_ticket = true;
     cluster.open(2, Claim::Candidate);
+    cluster.run(0.0);
     cluster.open(1, Claim::Candidate);
     cluster.run(5.0);
     assert!(!cluster.is_serving(1), "the creator has not waited");
@@ -238,4 +239,17 @@ fn an_old_peer_receives_no_new_message() {
         members: Vec::new(),
     };
     assert_eq!(silent, reply(registered));
+}
+
+#[test]
+fn a_successor_that_departs_at_once_still_ends_its_predecessor() {
+    let mut cluster = CreationCluster::new(3, &list(&[0]), None);
+    cluster.nodes[1].config.name = Some("a".into());
+    cluster.start(&[0, 1, 2]);
+    create(&mut cluster, 1);
+    cluster.start(&[1]);
+    assert_waits(&mut cluster, 1, 1.0);
+    cluster.depart(1);
+    cluster.run(70.0);
+    create(&mut cluster, 2);
 }

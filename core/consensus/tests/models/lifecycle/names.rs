@@ -46,8 +46,7 @@ enum Naming {
     /// A second process with the same name may start at any time, and the observer then hears from
     /// the first process again.
     VisibleClones,
-    /// A second process with the same name may start during a partition (condition R4 of the
-    /// `creation` model).
+    /// A second process with the same name may start during a partition.
     HiddenClones,
     /// All processes have the same name.
     OneForAll,
