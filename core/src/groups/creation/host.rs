@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::sync::IgnorePoison;
+use smalti_base::wire::PeerAddr;
 use smalti_consensus::creation::{
     Bootstrap, GroupInput, GroupOutput, GroupSettings, Input, Output,
 };
@@ -71,6 +72,9 @@ pub(super) struct CreationHost {
     listers: Vec<oneshot::Sender<DurableGroups>>,
     links: BTreeMap<(PeerId, LinkRole), RegistrationLink>,
     links_opened: u64,
+    /// The last addresses of the registrars that are connected or listed. A seat is still dialled
+    /// after its catalog entry has expired.
+    last_addresses: BTreeMap<PeerId, PeerAddr>,
     /// Dropping a guard cancels the attempt to connect.
     connecting: BTreeMap<PeerId, DropGuard>,
     /// Cancelled when the latest save has ended.
@@ -98,6 +102,7 @@ impl CreationHost {
             listers: Vec::new(),
             links: BTreeMap::new(),
             links_opened: 0,
+            last_addresses: BTreeMap::new(),
             connecting: BTreeMap::new(),
             saved: None,
             is_shut_down: false,
@@ -109,6 +114,7 @@ impl CreationHost {
         if role == LinkRole::Client {
             // The state machine has cancelled this attempt, or a later one has succeeded.
             self.connecting.remove(&peer)?;
+            self.remember(peer);
         }
         self.links_opened += 1;
         let id = RegistrationLinkId {
@@ -121,6 +127,19 @@ impl CreationHost {
             LinkRole::Client => Input::Connected(peer),
             LinkRole::Registrar => Input::SessionClosed(peer),
         })
+    }
+
+    /// Records the addresses of a connected registrar, and rejoins its network after a partition.
+    fn remember(&mut self, peer: PeerId) {
+        let address = PeerAddr::new(peer, self.connections.addresses().addresses(peer));
+        let is_known = self.discovery.catalog().get(&peer).is_some();
+        if self.last_addresses.insert(peer, address.clone()).is_some() && !is_known {
+            let discovery = self.discovery.clone();
+            self.tasks
+                .spawn("rejoin through bootstrap peer", async move {
+                    catalog::dial_if_unknown(&discovery, address).await;
+                });
+        }
     }
 
     fn is_current(&self, id: RegistrationLinkId) -> bool {
@@ -149,8 +168,9 @@ impl CreationHost {
             .iter()
             .filter_map(BootstrapPeer::peer)
             .find(|it| it.id == peer);
-        if let Some(listed) = listed.filter(|_| addresses.addresses(peer).is_empty()) {
-            addresses.learn(&listed);
+        let known = listed.as_ref().or(self.last_addresses.get(&peer));
+        if let Some(known) = known.filter(|_| addresses.addresses(peer).is_empty()) {
+            addresses.learn(known);
         }
         let cancel = CancellationToken::new();
         self.connecting.insert(peer, cancel.clone().drop_guard());
@@ -334,6 +354,10 @@ impl driver::MachineHost for CreationHost {
 
     fn end_turn(&mut self, machine: &Bootstrap) -> ControlFlow<()> {
         *self.creation.unreachable.lock().ignore_poison() = machine.unreachable();
+        self.last_addresses.retain(|peer, _| {
+            self.links.contains_key(&(*peer, LinkRole::Client))
+                || machine.bootstrap_peers().contains(&Some(*peer))
+        });
         for reply in self.listers.drain(..) {
             // The caller may no longer be waiting.
             let _ = reply.send(DurableGroups {
