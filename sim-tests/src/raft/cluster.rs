@@ -291,7 +291,7 @@ impl RaftCluster {
             if ctx.is_up(node) {
                 self.answer_claim(node, ctx);
                 self.resolve_conflict(node, ctx);
-                self.recover_durable(node, ctx);
+                self.recover_permanent_loss(node, ctx);
             }
         }
     }
@@ -314,9 +314,15 @@ impl RaftCluster {
     /// Simulates an operator who recovers a durable group after the faults, as soon as a member
     /// reports that the loss of the quorum is permanent. The liveness checks can then apply the
     /// same time limits as to an in-memory group, which recovers automatically in that case.
-    fn recover_durable(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
+    ///
+    /// A stale copy also waits for the operator, if the generation that superseded it has ended.
+    fn recover_permanent_loss(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
+        let seen = &self.node(node).seen;
+        let stale_in = self.watches[node.0 as usize].stale_in;
+        let was_stale = stale_in.is_some() && stale_in == seen.generation;
         if self.is_healed
-            && self.config().storage == Storage::Durable
+            && (self.config().storage == Storage::Durable
+                || (was_stale && seen.created_again.is_none()))
             && self.watches[node.0 as usize].reports_permanent_loss
             && !self.node(node).is_stopped()
         {
@@ -331,9 +337,12 @@ impl RaftCluster {
     }
 
     /// Simulates an operator who resolves a conflict. The operator chooses each of the two
-    /// generations in turn until one decision takes effect.
+    /// generations in turn until one decision takes effect, and discards stale copies.
     fn resolve_conflict(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         let seen = &self.node(node).seen;
+        if let Some(current) = seen.created_again {
+            return submit(node, Input::Resolve(current), &mut self.harness, ctx);
+        }
         let (GenerationPhase::Conflicted(winner), Some(ours), true) =
             (seen.phase, seen.generation, seen.leads())
         else {

@@ -6,7 +6,7 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_consensus::config::ReachedLimits;
 use smalti_consensus::driver::{Role, Status};
 use smalti_consensus::entries::GenerationPhase;
-use smalti_consensus::ids::{Position, Term};
+use smalti_consensus::ids::{Generation, Position, Term};
 use smalti_consensus::testing::Registers;
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
@@ -36,6 +36,8 @@ pub(super) struct Watch {
     pub(super) missing_peers: BTreeSet<PeerId>,
     /// Whether the member reports a lost quorum without any member that could still return.
     pub(super) reports_permanent_loss: bool,
+    /// The generation in which the member has reported a stale copy.
+    pub(super) stale_in: Option<Generation>,
     /// The limits of replication that have been reported as coverage points.
     reached_limits: ReachedLimits,
 }
@@ -64,6 +66,9 @@ impl RaftCluster {
             watch.rule_points += 1;
         }
         watch.reports_permanent_loss = status.quorum_loss.is_some_and(|it| it.missing.is_empty());
+        if status.created_again.is_some() {
+            watch.stale_in = status.generation;
+        }
         watch.missing_peers.clear();
         if !host.has_left() {
             watch.missing_peers.extend(status.missing_peers);

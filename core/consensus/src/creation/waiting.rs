@@ -76,6 +76,8 @@ pub enum Waiting {
     CreatedAgain {
         /// The current generation.
         generation: Generation,
+        /// Whether the current generation has writes. If not, `recover` can replace it.
+        has_writes: bool,
         /// The unreachable members of the earlier generation. Empty if all of them have ended.
         #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
         missing: Arc<[PeerId]>,
@@ -177,6 +179,7 @@ impl fmt::Display for Waiting {
             ),
             Self::CreatedAgain {
                 generation,
+                has_writes,
                 missing,
             } => {
                 write!(
@@ -195,7 +198,13 @@ impl fmt::Display for Waiting {
                 write!(
                     f,
                     "discard this node's copy with `smalti group resolve GROUP --keep {generation}`"
-                )
+                )?;
+                if !has_writes {
+                    f.write_str(
+                        "; that generation is empty, so `smalti group recover` keeps the copy",
+                    )?;
+                }
+                Ok(())
             }
             Self::Incompatible(peer, difference) => {
                 write!(f, "node {} is in the group, and {difference}", peer.short())

@@ -16,4 +16,6 @@ pub use self::io::{
 };
 pub(crate) use self::jobs::ComputeWork;
 pub use self::jobs::{Computation, Computed, Job, JobId, JobResult, Replaced};
-pub use self::status::{Identity, MemberFlags, MemberOptions, Redundancy, Role, Status};
+pub use self::status::{
+    Identity, MemberFlags, MemberOptions, NewGeneration, Redundancy, Role, Status,
+};

@@ -136,7 +136,7 @@ pub struct Status<'a> {
     pub conflict: Option<Conflict>,
     /// The generation as which an in-memory group was created again, if this member has a stale
     /// copy. [`Input::Resolve`](crate::driver::Input::Resolve) makes the member switch to it.
-    pub created_again: Option<Generation>,
+    pub created_again: Option<NewGeneration>,
     /// The latest index at which a voter has another state or other events than this member, unless
     /// a majority of the voters has agreed with this member since.
     pub diverged_at: Option<Index>,
@@ -150,6 +150,15 @@ pub struct Status<'a> {
     pub first_retained: Index,
     /// The current configuration.
     pub configuration: &'a Configuration,
+}
+
+/// The generation as which an in-memory group was created again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NewGeneration {
+    /// The generation.
+    pub generation: Generation,
+    /// Whether it had writes when it last responded.
+    pub has_writes: bool,
 }
 
 /// The conditions of a node in a group.

@@ -17,6 +17,8 @@
 //!
 //! The switch needs no seal, because it is equivalent to a restart of an in-memory member.
 
+use std::collections::BTreeMap;
+
 use smalti_base::mutant;
 use smalti_base::time::{Instant, WallTime};
 
@@ -26,6 +28,7 @@ use super::recovery::{RecoveryHold, RecoveryState};
 use super::switching::{SwitchReason, SwitchTarget};
 use crate::config::Storage;
 use crate::context::Context;
+use crate::driver::NewGeneration;
 use crate::entries::Summary;
 use crate::ids::{Generation, Member, Position};
 use crate::node::LocalNode;
@@ -38,8 +41,9 @@ const SUMMARY_TIMEOUTS: u32 = 3;
 /// What a member that may have a stale copy knows about the current generation of its group.
 #[derive(Debug, Default)]
 pub(crate) struct StaleCopy {
-    /// The time since which a member of an unrelated generation has been connected.
-    met_at: Option<Instant>,
+    /// The time until which the summary of each connected, unrelated generation is awaited.
+    awaited: BTreeMap<Generation, Instant>,
+    hold: RecoveryHold,
     current: Option<CurrentGeneration>,
     /// Whether this member yields to `current`.
     is_superseded: bool,
@@ -53,7 +57,8 @@ struct CurrentGeneration {
     generation: Generation,
     /// The member that has sent the latest summary.
     source: Member,
-    /// Whether the generation has writes, and must therefore not be displaced.
+    has_writes: bool,
+    /// Whether this member's copy must not displace the generation.
     prevails: bool,
     /// Whether an operator has chosen the generation.
     is_kept: bool,
@@ -61,9 +66,21 @@ struct CurrentGeneration {
 
 impl StaleCopy {
     /// Returns the generation to which this member switches, or would at an operator's request.
-    pub(crate) fn superseded_by(&self) -> Option<Generation> {
+    pub(crate) fn superseded_by(&self) -> Option<NewGeneration> {
         let current = self.current.filter(|_| self.is_superseded)?;
-        Some(current.generation)
+        Some(NewGeneration {
+            generation: current.generation,
+            has_writes: current.has_writes,
+        })
+    }
+
+    /// Returns whether a leader must not promote other members.
+    ///
+    /// Safety: a later leader cannot know that the recovery is unconfirmed or superseded, and would
+    /// accept commands.
+    pub(crate) fn pins_voters(&self, ctx: &Context, confirmation: GenerationConfirmation) -> bool {
+        let is_unconfirmed = confirmation == GenerationConfirmation::AwaitedForRecovery;
+        is_enabled(ctx) && (is_unconfirmed || self.hold != RecoveryHold::None)
     }
 
     /// Decides whether the member yields, and holds back its recovery accordingly. Returns whether
@@ -74,25 +91,35 @@ impl StaleCopy {
         recovery: &mut RecoveryState,
         confirmation: GenerationConfirmation,
     ) -> bool {
-        if !may_be_stale(scope, confirmation) || rivals(scope).next().is_none() {
+        if !may_be_stale(scope, confirmation) {
             *self = Self::default();
             recovery.set_hold(RecoveryHold::None);
             return false;
         }
         let status = scope.applied.status;
         let is_leader = scope.raft.is_leader();
+        self.awaited
+            .retain(|it, _| rivals(scope).any(|rival| rival == *it));
+        let deadline = scope.now + SUMMARY_TIMEOUTS * scope.node.ctx.config.election_timeout;
+        for rival in rivals(scope) {
+            self.awaited.entry(rival).or_insert(deadline);
+        }
         self.current
-            .take_if(|it| rivals(scope).all(|rival| rival != it.generation));
-        let timeout = SUMMARY_TIMEOUTS * scope.node.ctx.config.election_timeout;
-        let is_recent = scope.now < *self.met_at.get_or_insert(scope.now) + timeout;
+            .take_if(|it| !self.awaited.contains_key(&it.generation));
         let prevails = self.current.is_some_and(|it| it.prevails);
-        recovery.set_hold(match self.current {
+        // Safety: a partition from the new generation must not let a writer serve its stale copy.
+        let stays_superseded = self.hold == RecoveryHold::Superseded && !discards_copy(scope.node);
+        self.hold = if !status.is_open() || !status.has_writes() {
             // The recovery of a sealed or an empty generation displaces no writes.
-            _ if !status.is_open() || !status.has_writes() => RecoveryHold::None,
-            Some(_) if prevails => RecoveryHold::Superseded,
-            None if is_recent => RecoveryHold::AwaitingSummary,
-            _ => RecoveryHold::None,
-        });
+            RecoveryHold::None
+        } else if prevails || stays_superseded {
+            RecoveryHold::Superseded
+        } else if self.awaited.values().any(|until| scope.now < *until) {
+            RecoveryHold::AwaitingSummary
+        } else {
+            RecoveryHold::None
+        };
+        recovery.set_hold(self.hold);
         self.is_superseded = if is_leader {
             prevails
         } else {
@@ -104,7 +131,7 @@ impl StaleCopy {
             && (is_leader || recovery.is_loss_final())
             && discards_copy(scope.node);
         self.may_switch = is_automatic || self.current.is_some_and(|it| it.is_kept);
-        !is_leader
+        !is_leader && !self.awaited.is_empty()
     }
 
     /// Records the summary that `source` has sent. Returns whether this member yields to its
@@ -121,14 +148,17 @@ impl StaleCopy {
             return false;
         }
         let ours = scope.applied.status.summary(scope.generation);
+        self.awaited.insert(generation, scope.now);
+        let has_writes = theirs.latest_write().is_some();
         // Liveness: if two unused recoveries meet, their ids decide which one yields.
-        let prevails = theirs.latest_write().is_some()
-            && with_lowest_rank(ours).may_switch_to(theirs, &scope.node.ctx.config);
+        let prevails =
+            has_writes && with_lowest_rank(ours).may_switch_to(theirs, &scope.node.ctx.config);
         let known = self.current.filter(|it| it.generation == generation);
         if known.is_some() || self.current.is_none_or(|it| prevails && !it.prevails) {
             self.current = Some(CurrentGeneration {
                 generation,
                 source,
+                has_writes,
                 // Another member of that generation may report a lower rank.
                 prevails: prevails || known.is_some_and(|it| it.prevails),
                 is_kept: theirs.overrules == Some(ours.generation)
@@ -147,7 +177,10 @@ impl StaleCopy {
 
     /// Returns whether this member may discard its copy for `generation`.
     pub(super) fn may_switch_to(&self, generation: Generation) -> bool {
-        self.may_switch && self.superseded_by() == Some(generation)
+        self.may_switch
+            && self
+                .superseded_by()
+                .is_some_and(|it| it.generation == generation)
     }
 
     /// Returns the current generation, if this member may switch to it.

@@ -50,6 +50,8 @@ impl GroupMember {
             self.tick(now, node);
             self.submit_deletion(now, node);
             self.report_missing_events(node);
+            let are_pinned = self.stale.pins_voters(&node.ctx, self.confirmation);
+            self.raft.pin_voters(are_pinned);
             self.raft.review_voters(&mut node.ctx, now);
             if (self.confirmation).is_due(now, &node.ctx, &self.raft, self.applied()) {
                 self.raft.append_own(&mut node.ctx, Payload::Confirmed);

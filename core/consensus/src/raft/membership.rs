@@ -205,7 +205,7 @@ impl Raft {
             let Some(target) = target else {
                 return true;
             };
-            if !is_confirmed {
+            if !is_confirmed || self.are_voters_pinned {
                 return false;
             }
             let joint = current.joint(&target, |voter| self.counts_as_failure(ctx, now, voter));
@@ -279,7 +279,10 @@ impl Raft {
                 && (peer.generation.is_none() || peer.generation == ctx.generation())
         });
         let mut writers = writers.peekable();
-        if self.configuration().new_voters().count() >= 3 || writers.peek().is_none() {
+        // Liveness: a joint configuration still needs the creator for every quorum.
+        let configuration = self.configuration();
+        let has_three = !configuration.is_joint() && configuration.voters.len() >= 3;
+        if has_three || writers.peek().is_none() {
             return false;
         }
         let have_caught_up = writers.all(|(id, peer)| {

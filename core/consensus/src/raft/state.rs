@@ -89,6 +89,8 @@ pub(crate) struct Raft {
     pub(super) has_fetched: bool,
     /// Whether the generation has ended, so that it serves no more reads or writes.
     pub(super) has_ended: bool,
+    /// Whether a leader must postpone changes of the voters.
+    pub(super) are_voters_pinned: bool,
     /// Whether the member has heard from or lost a leader since this flag was last taken.
     had_leader: bool,
     /// The confirmed read indexes of local reads.
@@ -122,6 +124,7 @@ impl Raft {
             has_yielded: false,
             has_fetched: false,
             has_ended: false,
+            are_voters_pinned: false,
             had_leader: false,
             read_indexes: Vec::new(),
         };
@@ -271,6 +274,11 @@ impl Raft {
     /// Records whether the generation has ended, according to the applied log.
     pub(crate) const fn set_ended(&mut self, has_ended: bool) {
         self.has_ended = has_ended;
+    }
+
+    /// Sets whether a leader must postpone changes of the voters.
+    pub(crate) const fn pin_voters(&mut self, are_pinned: bool) {
+        self.are_voters_pinned = are_pinned;
     }
 
     /// Starts an empty log with the genesis entry, and votes for this member in term 1.

@@ -150,7 +150,7 @@ impl LastStatus {
             .seal()
             .filter(|seal| status.phase.seal() == Some(*seal));
         self.phase = status.phase;
-        self.created_again = status.created_again;
+        self.created_again = status.created_again.map(|it| it.generation);
         if self.configuration != *status.configuration {
             self.configuration = status.configuration.clone();
         }

@@ -364,7 +364,7 @@ impl Interpreter {
             .ok_or("the node is down")?
             .status();
         if let Some(current) = status.created_again {
-            return self.input(node, [Input::Resolve(current)]);
+            return self.input(node, [Input::Resolve(current.generation)]);
         }
         let conflict = status.conflict.ok_or("the node reports no conflict")?;
         let keep = if *side == "sealed" {

@@ -299,6 +299,8 @@ scripts! {
         two_partitioned_survivors_wait_for_each_other
         two_members_recover_simultaneously
         a_stale_copy_replaces_an_empty_group
+        a_stale_writer_does_not_recover_in_a_later_partition
+        an_unconfirmed_recovery_promotes_no_member
         a_stale_observer_joins_a_group_that_was_created_again
         a_stale_observer_without_proof_waits_for_an_operator
         a_stale_writer_retains_its_copy_until_it_is_resolved

@@ -70,7 +70,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::ConfirmedWithOneCopy,
         "forming/the_first_write_waits_for_the_other_writers",
-        "+   n1 call a applied",
+        "+ n1 1@1 creation X, 2@1 confirmed",
     ),
     (
         Mutant::StaleCopyRecovered,
@@ -210,7 +210,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::ConfigurationInForceOnCommit,
         "election/a_promoted_learner_votes_before_learning_of_its_promotion",
-        "+ n2 Follower of X in t1, follows n1, last 3@1, commit 0",
+        "+ n2 Follower of X in t1, follows n1, last 1@1, commit 0",
     ),
     (
         Mutant::AppliedTwice,

@@ -548,7 +548,10 @@ impl Names {
             )
         });
         let stale = status.created_again.map_or_else(String::new, |it| {
-            format!(" (created again as {})", self.generation(Some(&it)))
+            format!(
+                " (created again as {})",
+                self.generation(Some(&it.generation))
+            )
         });
         let stalled = if status.quorum_loss.is_some() {
             " (stalled)"

@@ -234,7 +234,7 @@ impl GroupAdmin {
     /// # Errors
     /// Fails without effect if the group has a leader, if the handle is read-only, or if the group
     /// is still forming, has stopped on this node or
-    /// [was created again](crate::groups::Waiting::CreatedAgain).
+    /// [was created again](crate::groups::Waiting::CreatedAgain) and has writes.
     ///
     /// # Examples
     /// ```no_run

@@ -79,6 +79,8 @@ pub enum Unavailable {
     CreatedAgain {
         /// The current generation.
         generation: Generation,
+        /// Whether the current generation has writes. If not, `recover` can replace it.
+        has_writes: bool,
         /// The unreachable members of the earlier generation. Empty if all of them have ended.
         #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
         missing: Arc<[PeerId]>,
@@ -120,10 +122,15 @@ impl Unavailable {
         if status.flags.is_left_behind {
             return Some(Self::DiskFull);
         }
-        if let Some(generation) = status.created_again() {
-            let missing = status.quorum_lost.clone().unwrap_or_default();
+        if let Some(Waiting::CreatedAgain {
+            generation,
+            has_writes,
+            missing,
+        }) = status.waiting.clone()
+        {
             return Some(Self::CreatedAgain {
                 generation,
+                has_writes,
                 missing,
             });
         }
@@ -242,6 +249,12 @@ impl Unavailable {
             Self::Conflict(_) => {
                 "choose a generation with `smalti group resolve GROUP --keep GENERATION`"
             }
+            Self::CreatedAgain {
+                has_writes: false, ..
+            } => {
+                "discard the stale copy with `smalti group resolve GROUP --keep GENERATION`, or \
+                 replace the empty generation by it with `smalti group recover`"
+            }
             Self::CreatedAgain { .. } => {
                 "discard the stale copy with `smalti group resolve GROUP --keep GENERATION`"
             }
@@ -291,6 +304,7 @@ impl fmt::Display for Unavailable {
             Self::CreatedAgain {
                 generation,
                 missing,
+                ..
             } => {
                 write!(f, "created again as generation {generation}: ")?;
                 let voters: Vec<String> = missing.iter().map(PeerId::short).collect();

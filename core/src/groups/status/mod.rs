@@ -248,10 +248,16 @@ impl GroupStatus {
         }
     }
 
-    /// Returns whether a recovery from this node's copy would outrank the current generation. That
-    /// of a sealed copy would remain sealed.
+    /// Returns whether a recovery from this node's copy would outrank the writes of the current
+    /// generation. That of a sealed copy would remain sealed.
     pub(in crate::groups) fn would_displace(&self) -> bool {
-        self.created_again().is_some() && !self.is_sealed()
+        matches!(
+            self.waiting,
+            Some(Waiting::CreatedAgain {
+                has_writes: true,
+                ..
+            })
+        ) && !self.is_sealed()
     }
 
     /// Checks that this node can force a recovery.

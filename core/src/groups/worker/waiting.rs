@@ -69,9 +69,11 @@ pub(super) fn of_member(machine: &GroupMachine, status: &Status<'_>) -> Option<W
         let (peer, difference) = machine.incompatible_member()?;
         return Some(Waiting::Incompatible(peer, difference));
     }
+    let current = status.created_again?;
     let missing = status.quorum_loss.iter().flat_map(|loss| &loss.missing);
     Some(Waiting::CreatedAgain {
-        generation: status.created_again?,
+        generation: current.generation,
+        has_writes: current.has_writes,
         missing: missing.map(|member| member.peer).collect(),
     })
 }

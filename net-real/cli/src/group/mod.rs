@@ -168,6 +168,7 @@ async fn commit(
 /// Sends the operation and waits for its outcome. Returns whether it completed in time.
 async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Result<bool, Failure> {
     let mut has_started = false;
+    let mut peers = plan.peers.clone();
     for _ in 0..OPERATION_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         // Some operations must be resent until they take effect. The leader discards a `remove`
         // until the voter has been unresponsive for a few seconds, and a `declare-lost` until all
@@ -178,8 +179,8 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
             Operation::Remove(_) | Operation::Resolve(_) | Operation::DeclareEventsLost { .. }
         );
         let recipients = match (is_repeated, has_started) {
-            (true, _) => &plan.peers[..],
-            (false, false) => &plan.peers[..1],
+            (true, _) => &peers[..],
+            (false, false) => &peers[..1],
             (false, true) => &[],
         };
         for &peer in recipients {
@@ -201,10 +202,12 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
             }
         }
         observer.sleep(POLL_INTERVAL).await;
-        if let Some(outcome) = plan.outcome(&target.observe(observer).await) {
+        let report = target.observe(observer).await;
+        if let Some(outcome) = plan.outcome(&report) {
             print_line(&outcome)?;
             return Ok(true);
         }
+        peers = plan.recipients(&report);
     }
     let seconds = OPERATION_TIMEOUT.as_secs();
     eprintln!(

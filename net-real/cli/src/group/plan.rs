@@ -136,8 +136,11 @@ impl Plan {
             }
             Action::Recover if !stranded(group).is_empty() => {
                 let peers = stranded(group);
-                let mut members = group.members.iter().filter(|it| it.conflict.is_none());
-                if let Some(current) = members.find_map(Member::created_again) {
+                let members = group.members.iter().filter(|it| it.conflict.is_none());
+                let mut reasons = members.filter_map(|it| it.unavailable.as_ref());
+                if let Some(current) =
+                    reasons.find_map(|it| it.created_again.filter(|_| it.would_displace))
+                {
                     return Err(format!(
                         "group {name} was created again, and a recovery would displace it; discard \
                          the stale copies with `smalti group resolve GROUP --keep {current}`"
@@ -214,6 +217,16 @@ impl Plan {
         })
     }
 
+    /// Returns the members to which the operation is repeated, according to the latest `report`.
+    pub(super) fn recipients(&self, report: &Report) -> Vec<PeerId> {
+        let mut peers = self.peers.clone();
+        if let (Operation::Resolve(keep), Ok(group)) = (self.operation, find(report, self.group)) {
+            let stale = stale_members(group, keep).filter(|it| !self.peers.contains(it));
+            peers.extend(stale);
+        }
+        peers
+    }
+
     /// Describes the outcome, or returns `None` if the operation has not completed.
     pub(super) fn outcome(&self, report: &Report) -> Option<String> {
         let group = report.groups.iter().find(|it| it.id == self.group)?;
@@ -226,8 +239,12 @@ impl Plan {
             // it has learned of the decision.
             Operation::Resolve(_) => {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
-                let is_resolved =
-                    |it: &Member| it.conflict.is_none() && it.created_again().is_none();
+                // The follower of a stale leader reports its own copy only after that leader has left.
+                let is_resolved = |it: &Member| {
+                    it.conflict.is_none()
+                        && it.created_again().is_none()
+                        && !it.reports("no_leader")
+                };
                 leaders.count() <= 1 && group.members.iter().all(is_resolved)
             }
             Operation::DeclareEventsLost { first, .. } => {
@@ -349,13 +366,15 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
     })
 }
 
-/// Plans the switch of the members whose copies the generation `keep` has superseded.
+/// Returns the members whose copies the generation `keep` has superseded.
+fn stale_members(group: &Group, keep: Generation) -> impl Iterator<Item = PeerId> {
+    let members = group.members.iter();
+    members.filter_map(move |it| (it.created_again() == Some(keep)).then_some(it.peer))
+}
+
+/// Plans the switch of the [`stale_members`].
 fn discard_stale_copies(group: &Group, keep: Generation) -> (Vec<PeerId>, Operation, String) {
-    let stale = group
-        .members
-        .iter()
-        .filter(|it| it.created_again() == Some(keep));
-    let peers: Vec<PeerId> = stale.map(|it| it.peer).collect();
+    let peers: Vec<PeerId> = stale_members(group, keep).collect();
     let effect = format!(
         "{} will DISCARD the earlier copy of group {}, and join generation {keep}.\n\
          Writes that only that copy has will be LOST.",
@@ -557,6 +576,7 @@ mod tests {
         let generation = Generation(Digest::from_bytes([0xab; 32]));
         let reason = Unavailable::CreatedAgain {
             generation,
+            has_writes: true,
             missing: [peer(3)].into(),
         };
         let mut before = report(true);
@@ -569,6 +589,11 @@ mod tests {
         let plan = Plan::new(&before, PRICES, &Action::Resolve("ab".to_owned())).unwrap();
         assert_eq!(plan.operation, Operation::Resolve(generation));
         assert!(plan.is_dangerous && plan.peers == [peer(1), peer(2)]);
+        // The second member reports its copy only after the plan was made.
+        let mut earlier = report(true);
+        earlier.groups[0].members[0].unavailable = Some(Reason::from(&reason));
+        let first = Plan::new(&earlier, PRICES, &Action::Resolve("ab".to_owned())).unwrap();
+        assert_eq!(first.recipients(&before), plan.peers);
         assert!(plan.outcome(&before).is_none() && plan.outcome(&report(true)).is_some());
     }
 

@@ -373,6 +373,7 @@ mod tests {
         report.groups[0].id = smalti::GroupKey::named("orders").group_id(None);
         let reason = Unavailable::CreatedAgain {
             generation,
+            has_writes: true,
             missing: [id(4)].into(),
         };
         report.groups[0].members[0].unavailable = Some(Reason::from(&reason));

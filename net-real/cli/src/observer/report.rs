@@ -261,6 +261,9 @@ pub(crate) struct Reason {
     /// The generation that has superseded the member's stale copy.
     #[serde(skip)]
     pub(crate) created_again: Option<Generation>,
+    /// Whether that generation has writes, which a recovery from the copy would displace.
+    #[serde(skip)]
+    pub(crate) would_displace: bool,
 }
 
 impl From<&Unavailable> for Reason {
@@ -274,6 +277,13 @@ impl From<&Unavailable> for Reason {
                 Unavailable::Forming(Some(Waiting::Members { members, .. })) => members.to_vec(),
                 _ => Vec::new(),
             },
+            would_displace: matches!(
+                reason,
+                Unavailable::CreatedAgain {
+                    has_writes: true,
+                    ..
+                }
+            ),
             created_again: match reason {
                 Unavailable::CreatedAgain { generation, .. } => Some(*generation),
                 _ => None,
