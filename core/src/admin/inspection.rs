@@ -284,8 +284,9 @@ impl GroupReport {
         if let Some(Unavailable::CreatedAgain { missing, .. }) = &self.unavailable {
             self.unavailable = Some(Unavailable::QuorumLost(missing.clone()));
         }
-        if let Some(Unavailable::Forming(Some(waiting @ Waiting::MissingVoters(_)))) =
-            &mut self.unavailable
+        if let Some(Unavailable::Forming(Some(
+            waiting @ (Waiting::MissingVoters(_) | Waiting::Sealed(_)),
+        ))) = &mut self.unavailable
         {
             // This reason names only members that prevent `smalti group create`.
             *waiting = Waiting::Members {

@@ -82,6 +82,9 @@ pub enum Waiting {
         #[serde(deserialize_with = "bounded_list::shared::<_, _, MEMBERS_MAX>")]
         missing: Arc<[PeerId]>,
     },
+    /// The connected members belong to this in-memory generation, which has lost a conflict. The
+    /// node waits for a member of the active generation, or until `resolve` keeps the sealed one.
+    Sealed(Generation),
 }
 
 impl Waiting {
@@ -94,7 +97,7 @@ impl Waiting {
             Self::Members { members, .. } | Self::CompetingGeneration(members) => {
                 !members.is_empty()
             }
-            Self::Attempt(_) | Self::Incompatible(..) => true,
+            Self::Attempt(_) | Self::Sealed(_) | Self::Incompatible(..) => true,
             _ => false,
         }
     }
@@ -206,6 +209,12 @@ impl fmt::Display for Waiting {
                 }
                 Ok(())
             }
+            Self::Sealed(generation) => write!(
+                f,
+                "the reachable members are in generation {generation}, which is sealed by a \
+                 conflict; reconnect the active generation; if it has ended, run `smalti group \
+                 resolve GROUP --keep {generation}`, or restart those members to discard their data"
+            ),
             Self::Incompatible(peer, difference) => {
                 write!(f, "node {} is in the group, and {difference}", peer.short())
             }

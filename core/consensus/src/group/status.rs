@@ -17,7 +17,8 @@ use crate::config::Config;
 use crate::driver::{Event, MemberFlags, Redundancy, Role, Status, WriteId};
 use crate::entries::{Difference, Entry};
 use crate::event_log::EventLineage;
-use crate::ids::{Index, Term, Version};
+use crate::generations::admits_members;
+use crate::ids::{Generation, Index, Term, Version};
 use crate::limits::DiskLevel;
 
 static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
@@ -254,6 +255,16 @@ impl GroupMachine {
     #[must_use]
     pub fn incompatible_member(&self) -> Option<(PeerId, Difference)> {
         self.node.handshakes.incompatible_member()
+    }
+
+    /// Returns a generation that has connected members, but admits no new member because it is
+    /// sealed.
+    #[must_use]
+    pub fn sealed_generation(&self) -> Option<Generation> {
+        let ctx = &self.node.ctx;
+        let winners = self.node.handshakes.winners();
+        let mut sealed = winners.filter(|(_, winner)| !admits_members(&ctx.config, *winner));
+        sealed.find_map(|(id, _)| ctx.peers.get(&id)?.generation)
     }
 
     /// Returns the limit for the application version that a new command may require.

@@ -66,8 +66,10 @@ impl WaitTracker {
 /// Returns the reason for a wait that the member has found, rather than group creation.
 pub(super) fn of_member(machine: &GroupMachine, status: &Status<'_>) -> Option<Waiting> {
     if status.generation.is_none() {
-        let (peer, difference) = machine.incompatible_member()?;
-        return Some(Waiting::Incompatible(peer, difference));
+        return match machine.incompatible_member() {
+            Some((peer, difference)) => Some(Waiting::Incompatible(peer, difference)),
+            None => machine.sealed_generation().map(Waiting::Sealed),
+        };
     }
     let current = status.created_again?;
     let missing = status.quorum_loss.iter().flat_map(|loss| &loss.missing);

@@ -1,7 +1,7 @@
 //! An in-memory group that two sides of a partition have created, because they had never met.
 
 use smalti_core::Error;
-use smalti_core::groups::{Conflict, GenerationChangeCause};
+use smalti_core::groups::{Conflict, GenerationChangeCause, Waiting};
 use smalti_core::leases::Leases;
 use smalti_sim::sleep;
 
@@ -40,6 +40,7 @@ async fn split_brain(cluster: &ManualCluster) -> Result<Sides, Error> {
 }
 
 #[test]
+#[ignore = "slow; runs in the long tier"]
 fn resolve_keeps_either_side_of_an_in_memory_conflict() {
     for keeps_sealed in [false, true] {
         ManualCluster::run(1, async move |cluster| {
@@ -81,6 +82,26 @@ fn a_rolling_restart_ends_the_seal() {
         }
         until(|| sides.active.status().conflict.is_none()).await;
         until(|| keys(&sides.active) == ["d", "new a", "new b", "new c"]).await;
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "slow; runs in the long tier"]
+fn a_restarted_winner_names_the_command_that_keeps_the_sealed_generation() {
+    ManualCluster::run(4, async |cluster| {
+        let sides = split_brain(cluster).await?;
+        cluster.stop(&["d"]).await;
+        cluster.start(&["d"], &NodeOptions::default()).await;
+        let restarted = cluster.open("d", MAP).await?;
+        let keep = sides.conflict.sealed;
+        let waiting = Waiting::Sealed(keep);
+        until(|| restarted.status().waiting.as_ref() == Some(&waiting)).await;
+        let command = format!("smalti group resolve GROUP --keep {keep}");
+        assert!(waiting.to_string().contains(&command), "{waiting}");
+        sides.sealed[0].resolve(keep)?;
+        write(&restarted, "d").await?;
+        until(|| keys(&restarted) == ["a", "b", "c", "d"]).await;
         Ok(())
     });
 }
