@@ -1,7 +1,7 @@
 //! The commands that a node recommends, as an operator reads them in `smalti inspect`.
 
 use smalti_core::admin::Operation;
-use smalti_core::groups::Unavailable;
+use smalti_core::groups::{Unavailable, Waiting};
 
 /// Returns the last word of each `smalti group` command that the node reports for `reason`.
 pub(crate) fn reported_commands(reason: &Unavailable) -> Vec<String> {
@@ -27,6 +27,8 @@ pub(crate) fn reported_operation(reason: &Unavailable) -> Option<Operation> {
         ("resolve", Unavailable::CreatedAgain { generation, .. }) => {
             Operation::Resolve(*generation)
         }
+        // The sealed members must receive this command, and report it themselves.
+        ("resolve", Unavailable::Forming(Some(Waiting::Sealed(_)))) => return None,
         ("declare-lost", Unavailable::MissingEvents(offsets)) => Operation::DeclareEventsLost {
             first: offsets.start,
             end: offsets.end,

@@ -199,7 +199,7 @@ impl Script {
         }
     }
 
-    /// Runs the command of the first member that reports one. Each `turn` begins with another member.
+    /// Runs the command of the first member that reports one. The order changes with each `turn`.
     async fn operate(&self, members: &[usize], turn: usize) {
         let has_acted = Rc::new(Cell::new(false));
         for node in members.iter().cycle().skip(turn).take(members.len()) {
