@@ -543,7 +543,7 @@ mod tests {
         assert!(refusal.contains("exists on peer"), "{refusal}");
         let mut before = report(true);
         let waiting = smalti::groups::Waiting::Unreachable([].into());
-        let forming = smalti::groups::Unavailable::Forming(Some(waiting));
+        let forming = Unavailable::Forming(Some(waiting));
         for member in &mut before.groups[0].members {
             member.online = false;
             member.unavailable = Some((&forming).into());
