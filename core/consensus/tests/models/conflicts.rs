@@ -93,8 +93,8 @@ enum ConflictRules {
     SwitchesWithoutCheck,
     /// Lifting a seal also ends the conflict.
     ConflictEndsWithReopening,
-    /// An in-memory leader appends the entry that discards writes if it has not applied one that the
-    /// winner lacks, regardless of the commands in flight.
+    /// An in-memory leader appends the entry that discards writes if it has not applied one that
+    /// the winner lacks, regardless of the commands in flight.
     WritesInFlightDiscarded,
 }
 
