@@ -2,6 +2,8 @@
 
 mod cluster;
 mod ended_nodes;
+mod first_write;
 mod partitions;
 mod sealed_losers;
+mod stale_readers;
 mod waits;
