@@ -192,12 +192,15 @@ mutants! {
     LateWritesIgnored:
         "a generation yields to its recovery automatically only if it has no later writes",
     DurableLoserDiscarded: "only an operator discards durable writes",
-    InMemoryLoserDiscarded: "by default, only an operator discards the writes of an in-memory loser",
-    WritesInFlightDiscarded: "an in-memory loser retains the writes that precede its seal in the log",
+    InMemoryLoserDiscarded:
+        "by default, only an operator discards the writes of an in-memory loser",
+    WritesInFlightDiscarded:
+        "an in-memory loser retains the writes that precede its seal in the log",
     LeavesForThirdGeneration:
         "a member discards writes only for the generation that its seal names",
     SealedLoserJoined: "a new member never joins a sealed in-memory generation",
-    ConflictEndsWithLeader: "a sealed in-memory loser stays sealed under a leader with other settings",
+    ConflictEndsWithLeader:
+        "a sealed in-memory loser stays sealed under a leader with other settings",
     ConflictEndsWithReopening: "a durable loser stays sealed if the winner disappears",
     ConflictEndsWithRecovery: "a durable loser stays sealed if it is recovered",
     ReplacedWithoutBackup: "a member backs up durable writes before it replaces them",

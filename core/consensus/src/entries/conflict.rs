@@ -70,7 +70,7 @@ pub(crate) enum ConflictDecision {
     AwaitOperator,
 }
 
-/// What happens to the writes that only the loser of a conflict has.
+/// The treatment of the writes that only the loser of a conflict has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoserPolicy {
     /// The loser's members switch to the winner.

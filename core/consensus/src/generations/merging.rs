@@ -239,8 +239,8 @@ impl MergeState {
     /// Records that the source keeps offering a snapshot for which this member must not discard its
     /// writes.
     ///
-    /// Liveness: each download counts as progress, so the next one waits until the leader has lifted
-    /// the seal. An operator could otherwise never keep this generation.
+    /// Liveness: each download counts as progress, so the next one waits until the leader has
+    /// lifted the seal. An operator could otherwise never keep this generation.
     pub(super) fn record_refusal(&mut self, now: Instant, config: &Config) {
         self.record_failure(now, config);
         self.attempt_at = now + 2 * REOPEN_TIMEOUTS * config.election_timeout;
@@ -334,7 +334,8 @@ pub(super) fn chosen_policy(node: &LocalNode) -> LoserPolicy {
     let may_discard = config.recover_after.is_some()
         || node.options.discards_on_conflict
         || mutant!(config, InMemoryLoserDiscarded);
-    if may_discard || node.ctx.common_release() < RETAINING_SEAL_RELEASE {
+    let is_supported = node.ctx.common_release() >= RETAINING_SEAL_RELEASE;
+    if config.storage == Storage::Durable || may_discard || !is_supported {
         LoserPolicy::of_storage(config)
     } else {
         LoserPolicy::Retain

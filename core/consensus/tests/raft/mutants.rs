@@ -335,7 +335,7 @@ const CAUGHT: &[(Mutant, &str, &str)] = &[
     (
         Mutant::LeavesForThirdGeneration,
         "merging/a_loser_retains_its_writes_from_a_third_generation",
-        "discards Z",
+        "the node reports no conflict",
     ),
     (
         Mutant::SealedLoserJoined,
