@@ -165,13 +165,15 @@ impl Peers {
             };
             name.map_or_else(|| peer.short(), |name| format!("{} [{name}]", peer.short()))
         };
-        let own = self.unreachable_as(describe).into_iter().map(|it| it.0);
+        let own = self.unreachable_as(describe);
+        let is_unexplained = own.is_empty();
         // Only the registrar itself knows the addresses at which none of its peers answers.
-        let has_gap = |peer: &&PeerId| {
-            let status = self.status(peer).filter(|_| **peer != self.config.local);
+        let has_gap = move |peer: &&PeerId| {
+            let status = self.status(peer).filter(|_| is_unexplained);
             status.is_some_and(|it| !it.list.is_unanimous(|_| true))
         };
         let incomplete = self.listed.iter().filter(has_gap);
+        let own = own.into_iter().map(|it| it.0);
         own.chain(incomplete.map(|peer| format!("a bootstrap peer of {}", peer.short())))
     }
 

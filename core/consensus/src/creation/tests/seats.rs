@@ -100,6 +100,7 @@ fn a_peer_with_a_stable_key_is_never_replaced(mutant: Option<Mutant>) {
     cluster.make_durable();
     cluster.start(&[0]);
     start_with_peer(&mut cluster, 1, 0);
+    cluster.partition(&[0], &[1]);
     create(&mut cluster, 0);
     cluster.depart(0);
     assert_waits(&mut cluster, 1, 100.0);

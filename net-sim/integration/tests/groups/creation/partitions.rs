@@ -47,9 +47,7 @@ impl HeldLock {
         );
 
         cluster.control().repair_all();
-        // Nodes without a list redial each other with a backoff that grows during the partition.
-        let online = timeout(PARTITION, rival.when().online()).await;
-        online.ok_or("the node has not joined after the repair")??;
+        soon(rival.when().online()).await?;
         assert!(rival.try_lock(1).await?.is_none());
         assert!(self.lease.is_held());
         Ok(())
