@@ -29,8 +29,9 @@ impl FirstWrite {
             ..cluster.start_seed().await
         };
         cluster.start(hosts, &options).await;
-        // A bootstrap peer without stored state first waits for the members of existing groups.
-        let _earlier = cluster.share(&hosts[..1], "earlier").await?;
+        // A node connects to its bootstrap peer for its first group. If only some had that link,
+        // they would create the map before the requests of the others arrive.
+        let _earlier = cluster.share(hosts, "earlier").await?;
         sleep(SECOND).await;
         let start = cluster.control().elapsed();
         let maps = try_join_all(hosts.iter().map(|host| cluster.open(host, "map"))).await?;
@@ -84,7 +85,8 @@ fn the_first_write_waits_for_no_timeout() {
     for count in 1..=3 {
         ManualCluster::run(1, async move |cluster| {
             let first = FirstWrite::race(cluster, &ABC[..count], KeySource::Generated).await?;
-            assert!(first.latency < SECOND, "{count}: {:?}", first.latency);
+            // The shortest timeout of the wait is two election timeouts.
+            assert!(first.latency < 4 * SECOND, "{count}: {:?}", first.latency);
             Ok(())
         });
     }
