@@ -1,8 +1,8 @@
 //! Takes over the list of a bootstrap peer that can never return.
 //!
 //! A node without a stable key has another id after each start. If a list names only such an id,
-//! that node is merely a *contact*, and must be free to leave. Taking over its list is safe, because
-//! the contact counts only together with a quorum of that list anyway.
+//! that node is merely a *contact*, and must be free to leave. Taking over its list is safe,
+//! because the contact counts only together with a quorum of that list anyway.
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
@@ -48,7 +48,7 @@ impl Contact {
         if let Some(list) = list_of(self.peer).or_else(|| list_of(listed()?)) {
             self.list.clone_from(list);
         }
-        // The contact may have ended before it could take over the list of its own contact.
+        // The contact may have ended before it could take over its contact's list.
         if !around.links.answers(&self.peer)
             && let Some(next) = self.list.only_peer().and_then(|it| Self::of(it, around))
         {

@@ -468,7 +468,8 @@ impl Creator {
                 rival.is_none() && (has_quorum || now.since(self.since) >= RECOVERY_TIMEOUT)
             }
             // Safety: the first write would have one copy, although other writers have asked for
-            // the group. The wait is limited, because a candidate may lack a ticket or a connection.
+            // the group. The wait is limited, because a candidate may lack a ticket or a
+            // connection.
             (None, _) if has_quorum && self.awaits_candidate(now, config) => return None,
             (None, _) => has_quorum,
         };

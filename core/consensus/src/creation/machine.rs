@@ -262,7 +262,8 @@ impl Bootstrap {
 
     fn turn(&mut self, now: Instant) {
         // A node with a fixed list needs no links until it uses a group or is a bootstrap peer.
-        // After its last group, it keeps them, because a registrar may have missed its leave message.
+        // After its last group, it keeps them, because a registrar may have missed its leave
+        // message.
         let has_used_groups = !self.groups.is_empty() || self.sequence > 0;
         let has_peers_to_serve = self.registrar.has_remote_clients()
             || (!self.config.list.is_empty() && self.is_listed());

@@ -375,8 +375,8 @@ impl Registrar {
         self.table.len() < TABLE_MAX || self.evict_unreachable(now, group)
     }
 
-    /// Evicts the in-memory group that has been unreachable longest, other than `requested`. Returns
-    /// whether there was one.
+    /// Evicts the in-memory group that has been unreachable longest, other than `requested`.
+    /// Returns whether there was one.
     fn evict_unreachable(&mut self, now: Instant, requested: GroupId) -> bool {
         let others = self.table.iter().filter(|(group, _)| **group != requested);
         let silences = others.filter_map(|(group, it)| Some((it.unreachable_for(now)?, *group)));

@@ -25,7 +25,7 @@ const SILENCE: Duration = Duration::from_secs(3);
 /// itself if all of the oldest nodes have crashed.
 const DIALLED_MAX: usize = 32;
 
-/// What a node remembers of a seat's node, whose catalog entry may have expired.
+/// The node of a seat, whose catalog entry may have expired.
 #[derive(Debug, Default)]
 struct SeatHolder {
     name: Option<Arc<str>>,
@@ -71,10 +71,13 @@ impl Surroundings<'_> {
         later.map(|(other, _)| other).collect()
     }
 
-    /// Returns whether `peer` answers, and has a seat other than this node.
+    /// Returns whether `peer` belongs to a network that exists without this node. It then holds a
+    /// seat itself, or has one that this node cannot ask.
     fn is_established(&self, peer: &PeerId) -> bool {
+        let is_proof =
+            |seat| seat == *peer || (seat != self.config.local && !self.links.answers(&seat));
         let status = self.links.status(peer);
-        status.is_some_and(|it| it.list.peers().any(|seat| seat != self.config.local))
+        status.is_some_and(|it| it.list.peers().any(is_proof))
     }
 
     /// Returns whether the connected registrars include a quorum of `seats`.
@@ -121,7 +124,8 @@ impl Seats {
         self.holders.keys().copied()
     }
 
-    /// Returns whether there are seats, and the node neither holds one nor reads tables to take one.
+    /// Returns whether there are seats, and the node neither holds one nor reads tables to take
+    /// one.
     pub(super) fn excludes(&self, local: &PeerId) -> bool {
         !self.holders.is_empty() && !self.holders.contains_key(local) && self.tables.is_empty()
     }
@@ -204,11 +208,12 @@ impl Seats {
         oldest: &[PeerId],
         wanted: &mut BTreeSet<PeerId>,
     ) -> Option<PeerId> {
-        let (first, others) = oldest.split_first()?;
+        let first = oldest.first()?;
         let local = around.config.local;
         if *first != local {
             // A new node needs a seat soon, or a partition would leave it to choose itself. It does
-            // not wait for its search, because the older node has no quorum until that has searched.
+            // not wait for its search, because the older node has no quorum until that has
+            // searched.
             if around.links.answers(first) || self.has_begun {
                 return around.links.answers(first).then_some(*first);
             }
@@ -224,17 +229,20 @@ impl Seats {
         if !around.directory.has_searched {
             return None;
         }
-        // Safety: a new node ranks first if its clock is behind. It must not found a network of its
-        // own, so it begins with a node that has seats, whose tables it then reads.
-        if !self.has_begun && !mutant!(around.config, NewNodeSeatsItself) {
-            for peer in others {
-                around.links.status(peer)?;
-                if around.is_established(peer) {
-                    return Some(*peer);
-                }
-            }
+        if self.has_begun || mutant!(around.config, NewNodeSeatsItself) {
+            return Some(local);
         }
-        Some(local)
+        // Safety: the others may have a network already, because this node's clock is behind, or
+        // because they have not heard of this node yet. It founds one only if all have chosen it.
+        let ranked = around.directory.ranked().take(DIALLED_MAX);
+        let others = Vec::from_iter(ranked.filter(|it| *it != local));
+        wanted.extend(&others);
+        let has_chosen = |peer: &PeerId| {
+            let status = around.links.status(peer);
+            status.is_some_and(|it| !it.list.entries.is_empty()) || around.is_silent(peer)
+        };
+        let established = others.iter().copied().find(|it| around.is_established(it));
+        established.or_else(|| others.iter().all(has_chosen).then_some(local))
     }
 
     fn move_towards(

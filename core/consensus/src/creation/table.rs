@@ -157,7 +157,8 @@ impl GroupRows {
         let Some(Claim::Member(own)) = self.slots.get(&leader).map(|it| &it.row.claim) else {
             return;
         };
-        // Safety: an unconfirmed generation would otherwise end the rows of the rivals that block it.
+        // Safety: an unconfirmed generation would otherwise end the rows of the rivals that block
+        // it.
         let is_confirmed = own.unconfirmed.is_none() || mutant!(config, UnconfirmedReportsVoters);
         // Safety: a deposed leader does not know the voters that its successor has added.
         let is_outdated = self.report.as_ref().is_some_and(|latest| {

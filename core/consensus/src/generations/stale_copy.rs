@@ -12,7 +12,7 @@
 //! | Responds, and there is no proof | Waits |
 //!
 //! The member may also have recovered before it met the other generation. An *unused recovery* is
-//! a recovered generation without writes of its own, which either is not confirmed or has only an
+//! a recovered generation without new writes, which either is not confirmed or has only an
 //! observer to lead it. It reports the lowest rank, and its leader yields as in the table.
 //!
 //! The switch needs no seal, because it is equivalent to a restart of an in-memory member.
@@ -38,7 +38,7 @@ use crate::raft::Raft;
 /// generation. The request is repeated after each of them.
 const SUMMARY_TIMEOUTS: u32 = 3;
 
-/// What a member that may have a stale copy knows about the current generation of its group.
+/// The knowledge that a member with a possibly stale copy has of the current generation.
 #[derive(Debug, Default)]
 pub(crate) struct StaleCopy {
     /// The time until which the summary of each connected, unrelated generation is awaited.

@@ -239,7 +239,8 @@ impl Plan {
             // it has learned of the decision.
             Operation::Resolve(_) => {
                 let leaders = group.members.iter().filter(|it| it.role == "leader");
-                // The follower of a stale leader reports its own copy only after that leader has left.
+                // The follower of a stale leader reports its own copy only after that leader has
+                // left.
                 let is_resolved = |it: &Member| {
                     it.conflict.is_none()
                         && it.created_again().is_none()

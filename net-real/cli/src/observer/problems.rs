@@ -194,8 +194,8 @@ impl Group {
             ("quorum_lost", None) if member.stranded == Some(Stranded::Recovered) => {
                 "this member belongs to an earlier generation; run `smalti group recover`"
             }
-            // The member is durable, or is not connected to the current generation, which a recovery
-            // would outrank.
+            // The member is durable, or is not connected to the current generation, which a
+            // recovery would outrank.
             ("quorum_lost", None) if member.stranded == Some(Stranded::CreatedAgain) => {
                 "the group was created again without this member; reconnect its voters, or discard \
                  its copy with `smalti group forget GROUP NODE`"

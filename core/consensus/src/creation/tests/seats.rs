@@ -94,6 +94,19 @@ fn a_new_node_with_a_slow_clock_reads_the_tables_of_the_others(mutant: Option<Mu
     assert_eq!(cluster.created.len(), 1, "{SPLIT}");
 }
 
+fn the_oldest_node_waits_for_a_node_that_has_not_heard_of_it(mutant: Option<Mutant>) {
+    let mut cluster = CreationCluster::new(5, &[], mutant);
+    cluster.start_searching(&[0, 1, 2, 3, 4]);
+    cluster.join_network(&[0, 1, 2]);
+    cluster.learn(0, &[3]);
+    for node in [0, 3] {
+        cluster.queue(node, Input::Searched);
+        cluster.open(node, Claim::Candidate);
+        cluster.run(1.0);
+    }
+    assert_eq!(cluster.created.len(), 1, "{SPLIT}");
+}
+
 fn a_peer_with_a_stable_key_is_never_replaced(mutant: Option<Mutant>) {
     let mut cluster = CreationCluster::new(3, &[], mutant);
     cluster.nodes[0].config.has_disk = true;
@@ -130,6 +143,11 @@ pub(super) const RULES: &[MutantTest<Option<Mutant>>] = &[
     (
         Mutant::NewNodeSeatsItself,
         a_new_node_with_a_slow_clock_reads_the_tables_of_the_others,
+        SPLIT,
+    ),
+    (
+        Mutant::NewNodeSeatsItself,
+        the_oldest_node_waits_for_a_node_that_has_not_heard_of_it,
         SPLIT,
     ),
     (

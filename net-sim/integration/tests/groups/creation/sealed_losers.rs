@@ -123,7 +123,7 @@ fn in_memory_leases_switch_without_an_operator() {
             causes[..],
             [GenerationChangeCause::SplitBrain { .. }]
         ));
-        soon(younger.acquire("b".to_owned(), ())).await?;
+        let _again = soon(younger.acquire("b".to_owned(), ())).await?;
         Ok(())
     });
 }
