@@ -132,7 +132,15 @@ async fn run_matcher(network: &Network) -> Result<()> {
 
 /// Prints a line when this matcher comes online, and each time it becomes the leader.
 async fn print_status(group: &Group<Exchange>) -> Result<()> {
-    group.when().online().await?;
+    let online = || tokio::time::timeout(Duration::from_secs(10), group.when().online());
+    loop {
+        if let Ok(result) = online().await {
+            break result?;
+        }
+        if let Some(reason) = group.status().waiting {
+            eprintln!("waiting: {reason}");
+        }
+    }
     println!("online");
     loop {
         group.when().is_leader().await?;

@@ -163,7 +163,11 @@ impl Peers {
                 ListSource::Seats(seats) => listed.or_else(|| seats.name_of(peer)),
                 _ => listed,
             };
-            name.map_or_else(|| peer.short(), |name| format!("{} [{name}]", peer.short()))
+            let short = peer.short();
+            match name.filter(|name| *name != short) {
+                Some(name) => format!("{short} [{name}]"),
+                None => short,
+            }
         };
         let own = self.unreachable_as(describe);
         let is_unexplained = own.is_empty();

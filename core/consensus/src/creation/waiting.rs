@@ -114,8 +114,9 @@ impl fmt::Display for Waiting {
             Self::Searching => f.write_str("searching for other nodes"),
             Self::Unreachable(peers) => write!(
                 f,
-                "no quorum of the bootstrap peers is reachable{}; start them, and check their \
-                 addresses and the network secret; if they will not return, {GIVE_UP}",
+                "no quorum of the bootstrap peers is reachable{}; start them, check their addresses \
+                 and the network secret, or list a running node instead; if they will not return \
+                 and no other node has the group, {GIVE_UP}",
                 list(peers)
             ),
             Self::Expected(count) => write!(

@@ -83,7 +83,7 @@ fn recovery_effect(group: &Group, survivors: &[PeerId], missing: &[PeerId]) -> S
         let failed = list(&failed);
         lines.push(format!(
             "Writes that are stored only on {failed} will be LOST, even if they were acknowledged.\n\
-             Continue only if {failed} have failed permanently. If they are only partitioned, both sides will accept writes and conflict."
+             Continue only if the failure of {failed} is permanent. After a mere partition, both sides will accept writes and conflict."
         ));
     }
     lines.join("\n")
