@@ -58,15 +58,18 @@ fn ten_thousand_idle_watches_at_most_double_the_cost_of_a_write() {
             .version;
         let cost = async || {
             sleep(5 * SECOND).await;
-            let before = (COMPARISONS.get(), cluster.control().bytes_sent("a"));
+            let comparisons = COMPARISONS.get();
+            let mut sent = [0; 10];
             for key in 0..100 {
+                let before = cluster.control().bytes_sent("a");
                 map.insert(CountedKey(key * 200), 1).await.unwrap();
                 sleep(SECOND / 10).await;
+                sent[key as usize / 10] += cluster.control().bytes_sent("a") - before;
             }
-            (
-                COMPARISONS.get() - before.0,
-                cluster.control().bytes_sent("a") - before.1,
-            )
+            // Discovery synchronizes the catalog at random times, which can span two seconds.
+            sent.sort_unstable();
+            let sent: u64 = sent[..8].iter().sum();
+            (COMPARISONS.get() - comparisons, sent)
         };
         let without = cost().await;
 
