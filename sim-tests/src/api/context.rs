@@ -196,7 +196,7 @@ impl Journal {
     }
 
     /// Returns the creation of the group, if it followed the discovery and met no fault.
-    fn founding(&self) -> Option<Founding> {
+    fn creation(&self) -> Option<JointCreation> {
         let opened = self.handles.first()?.period.from;
         let writes = self.calls.iter().filter(|call| {
             matches!(call.method, Method::Write | Method::Acquire)
@@ -204,7 +204,7 @@ impl Journal {
         });
         let first_write = writes.map(|call| call.period.until).min()?;
         let is_calm = self.faults.iter().all(|it| first_write < it.period.from);
-        (is_calm && opened.time >= DISCOVERY).then_some(Founding {
+        (is_calm && opened.time >= DISCOVERY).then_some(JointCreation {
             opened,
             first_write,
         })
@@ -221,11 +221,11 @@ impl Journal {
                 )
                 && !self.process(handle.process).is_guest
         };
-        let founding = self.founding();
+        let creation = self.creation();
         let writers = self.handles.iter().filter(is_writer);
         let writers = writers.map(move |handle| {
-            let founding = founding.filter(|it| it.includes(handle));
-            let since = founding.map_or(handle.online, |it| it.first_write.min(handle.online));
+            let creation = creation.filter(|it| it.includes(handle));
+            let since = creation.map_or(handle.online, |it| it.first_write.min(handle.online));
             OnlineWriter {
                 node: self.process(handle.process).node,
                 period: since.until(self.end_of_member(handle)),
@@ -434,14 +434,14 @@ impl Journal {
 
 /// The creation of a group by connected nodes.
 #[derive(Clone, Copy)]
-struct Founding {
+struct JointCreation {
     /// The time at which the first handle began to open.
     opened: Stamp,
     /// The time at which the first write was acknowledged.
     first_write: Stamp,
 }
 
-impl Founding {
+impl JointCreation {
     /// Returns whether `handle` is a writer that has opened the group together with the first one.
     fn includes(self, handle: &HandleRecord) -> bool {
         handle.role == HandleRole::Writer

@@ -315,7 +315,7 @@ impl RaftCluster {
     /// reports that the loss of the quorum is permanent. The liveness checks can then apply the
     /// same time limits as to an in-memory group, which recovers automatically in that case.
     ///
-    /// A stale copy also waits for the operator, if the generation that superseded it has ended.
+    /// A stale copy also waits for the operator, if the generation that replaced it has ended.
     fn recover_permanent_loss(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
         let seen = &self.node(node).seen;
         let stale_in = self.watches[node.0 as usize].stale_in;

@@ -233,7 +233,7 @@ impl Seats {
             return Some(local);
         }
         // Safety: the others may have a network already, because this node's clock is behind, or
-        // because they have not heard of this node yet. It founds one only if all have chosen it.
+        // because they have not heard of this node yet. It starts one only if all have chosen it.
         let ranked = around.directory.ranked().take(DIALLED_MAX);
         let others = Vec::from_iter(ranked.filter(|it| *it != local));
         wanted.extend(&others);

@@ -77,7 +77,7 @@ pub(super) enum RecoveryHold {
     /// An unrelated generation is connected, and may have a quorum.
     AwaitingSummary,
     /// An unrelated generation has a quorum and writes. Only an operator can force a recovery.
-    Superseded,
+    Replaced,
 }
 
 /// A decision to create a generation that continues the current one.
@@ -392,7 +392,7 @@ impl RecoveryState {
         // Safety: any other log may lack entries that were acknowledged.
         let is_ours = survivors.candidate == ctx.me() || mutant!(ctx.config, RecoveryFromAnyLog);
         self.is_proved = is_proved;
-        // Safety: the recovered generation would displace the younger one that has superseded it.
+        // Safety: the recovered generation would displace the younger one that has replaced it.
         let is_held = self.hold != RecoveryHold::None;
         let is_automatic = is_proved && recovers_automatically(&ctx.config) && !is_held;
         let is_due = is_automatic || self.forced.is_some();

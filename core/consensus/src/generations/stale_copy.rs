@@ -46,7 +46,7 @@ pub(crate) struct StaleCopy {
     hold: RecoveryHold,
     current: Option<CurrentGeneration>,
     /// Whether this member yields to `current`.
-    is_superseded: bool,
+    is_replaced: bool,
     /// Whether this member may discard its copy for `current`.
     may_switch: bool,
 }
@@ -66,8 +66,8 @@ struct CurrentGeneration {
 
 impl StaleCopy {
     /// Returns the generation to which this member switches, or would at an operator's request.
-    pub(crate) fn superseded_by(&self) -> Option<NewGeneration> {
-        let current = self.current.filter(|_| self.is_superseded)?;
+    pub(crate) fn replaced_by(&self) -> Option<NewGeneration> {
+        let current = self.current.filter(|_| self.is_replaced)?;
         Some(NewGeneration {
             generation: current.generation,
             has_writes: current.has_writes,
@@ -76,7 +76,7 @@ impl StaleCopy {
 
     /// Returns whether a leader must not promote other members.
     ///
-    /// Safety: a later leader cannot know that the recovery is unconfirmed or superseded, and would
+    /// Safety: a later leader cannot know that the recovery is unconfirmed or replaced, and would
     /// accept commands.
     pub(crate) fn pins_voters(&self, ctx: &Context, confirmation: GenerationConfirmation) -> bool {
         let is_unconfirmed = confirmation == GenerationConfirmation::AwaitedForRecovery;
@@ -108,19 +108,19 @@ impl StaleCopy {
             .take_if(|it| !self.awaited.contains_key(&it.generation));
         let prevails = self.current.is_some_and(|it| it.prevails);
         // Safety: a partition from the new generation must not let a writer serve its stale copy.
-        let stays_superseded = self.hold == RecoveryHold::Superseded && !discards_copy(scope.node);
+        let stays_replaced = self.hold == RecoveryHold::Replaced && !discards_copy(scope.node);
         self.hold = if !status.is_open() || !status.has_writes() {
             // The recovery of a sealed or an empty generation displaces no writes.
             RecoveryHold::None
-        } else if prevails || stays_superseded {
-            RecoveryHold::Superseded
+        } else if prevails || stays_replaced {
+            RecoveryHold::Replaced
         } else if self.awaited.values().any(|until| scope.now < *until) {
             RecoveryHold::AwaitingSummary
         } else {
             RecoveryHold::None
         };
         recovery.set_hold(self.hold);
-        self.is_superseded = if is_leader {
+        self.is_replaced = if is_leader {
             prevails
         } else {
             recovery.quorum_loss().is_some()
@@ -179,7 +179,7 @@ impl StaleCopy {
     pub(super) fn may_switch_to(&self, generation: Generation) -> bool {
         self.may_switch
             && self
-                .superseded_by()
+                .replaced_by()
                 .is_some_and(|it| it.generation == generation)
     }
 
@@ -269,7 +269,7 @@ fn may_be_stale(scope: &GenerationScope<'_>, confirmation: GenerationConfirmatio
         && status.seal().is_none()
 }
 
-/// Returns the generation of each connected member that could supersede this member's.
+/// Returns the generation of each connected member that could replace this member's.
 fn rivals(scope: &GenerationScope<'_>) -> impl Iterator<Item = Generation> {
     let ctx = &scope.node.ctx;
     let status = scope.applied.status;

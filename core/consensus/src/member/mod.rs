@@ -360,7 +360,7 @@ impl GroupMember {
             .or_else(|| self.downloads.saving(&node.ctx))
             .or_else(|| self.switch.download()?.saving());
         status.conflict = self.merging.conflict();
-        status.created_again = self.stale.superseded_by();
+        status.created_again = self.stale.replaced_by();
         status.diverged_at = self.digests.diverged_at();
         status.quorum_loss = self.recovery.quorum_loss();
         status.missing_peers = self.recovery.missing_peers();

@@ -30,7 +30,7 @@ pub struct LastStatus {
     pub applied: Index,
     /// The phase of the generation.
     pub phase: GenerationPhase,
-    /// The generation that has superseded the member's stale copy.
+    /// The generation that has replaced the member's stale copy.
     pub created_again: Option<Generation>,
     /// The configuration in effect.
     pub configuration: Configuration,

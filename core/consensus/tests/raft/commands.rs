@@ -352,7 +352,7 @@ impl Interpreter {
     }
 
     /// Resolves the conflict that a node reports, in favor of the `sealed` or `active` generation.
-    /// A node with a stale copy always keeps the generation that has superseded it.
+    /// A node with a stale copy always keeps the generation that has replaced it.
     fn resolve(&mut self, words: &[&str]) -> CommandResult {
         let [node, side] = words else {
             return Err("resolve requires a node, and `sealed` or `active`".to_owned());

@@ -105,7 +105,7 @@ pub struct GroupStatus {
     /// restart. Members compare their states only when they take a snapshot.
     pub diverged_at: Option<Index>,
     /// The reason why the node can neither join nor create the group, or why its generation is not
-    /// confirmed or [was superseded](Waiting::CreatedAgain).
+    /// confirmed or [was replaced](Waiting::CreatedAgain).
     pub waiting: Option<Waiting>,
     /// The reason why the group has stopped on this node, or `None` while it is running.
     pub stopped: Option<Stopped>,
@@ -240,7 +240,7 @@ impl GroupStatus {
             .is_some_and(|it| Some(it.sealed) == self.generation)
     }
 
-    /// Returns the generation that has superseded this node's stale copy.
+    /// Returns the generation that has replaced this node's stale copy.
     pub(in crate::groups) const fn created_again(&self) -> Option<Generation> {
         match self.waiting {
             Some(Waiting::CreatedAgain { generation, .. }) => Some(generation),

@@ -367,7 +367,7 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
     })
 }
 
-/// Returns the members whose copies the generation `keep` has superseded.
+/// Returns the members whose copies the generation `keep` has replaced.
 fn stale_members(group: &Group, keep: Generation) -> impl Iterator<Item = PeerId> {
     let members = group.members.iter();
     members.filter_map(move |it| (it.created_again() == Some(keep)).then_some(it.peer))

@@ -226,7 +226,7 @@ impl Member {
         self.unavailable.as_ref().is_some_and(|it| it.code == code)
     }
 
-    /// Returns the generation that has superseded the member's stale copy.
+    /// Returns the generation that has replaced the member's stale copy.
     pub(crate) fn created_again(&self) -> Option<Generation> {
         self.unavailable.as_ref()?.created_again
     }
@@ -258,7 +258,7 @@ pub(crate) struct Reason {
     /// The offsets of the first events that the member lacks.
     #[serde(skip)]
     pub(crate) missing_events: Option<std::ops::Range<u64>>,
-    /// The generation that has superseded the member's stale copy.
+    /// The generation that has replaced the member's stale copy.
     #[serde(skip)]
     pub(crate) created_again: Option<Generation>,
     /// Whether that generation has writes, which a recovery from the copy would displace.
