@@ -382,7 +382,7 @@ fn local_changes_are_applied_idempotently() {
         is_leaf: true,
     };
     let member = GroupInfo {
-        generation: Some(smalti_base::id::Digest::of("creation", &[])),
+        generation: Some(smalti_base::id::Digest::of("founding", &[])),
         is_leaf: false,
     };
     for change in [

@@ -26,7 +26,7 @@ async fn open_numbered(
     number: u32,
 ) -> Result<MapWriter<u32, ()>, smalti_core::Error> {
     let builder = Map::builder(network, format!("map {number}").as_str());
-    Ok(builder.online_writer().await?)
+    builder.online_writer().await
 }
 
 /// Creates a map, and opens those of all other starts.

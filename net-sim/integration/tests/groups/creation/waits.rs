@@ -44,7 +44,7 @@ fn assert_create_ends_wait(
         let reason = map.status().waiting.ok_or("no reason is reported")?;
         text.replace(reason.to_string());
         let remedies = ["`smalti group create`", "recover_after"].map(String::from);
-        for part in missing.iter().map(|it| it.short()).chain(remedies) {
+        for part in missing.iter().map(PeerId::short).chain(remedies) {
             assert!(text.borrow().contains(&part), "{part} is not in: {reason}");
         }
         let operator = cluster.node(OPERATOR);
