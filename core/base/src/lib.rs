@@ -4,6 +4,7 @@
 //! This is an internal crate. Applications depend on `smalti`.
 
 pub mod backoff;
+pub mod duration_text;
 pub mod error;
 pub mod id;
 pub mod liveness;

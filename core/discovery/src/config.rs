@@ -48,7 +48,7 @@ pub struct Config {
     ///
     /// Nodes may use different values. Peers without a connection to this node consider it failed
     /// once its announcement is overdue, so a longer interval delays that.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub announce_interval: Duration,
     /// The maximum random deviation from the announce interval, as a fraction of the interval.
     ///
@@ -56,12 +56,12 @@ pub struct Config {
     /// which selects intervals between 0.5 and 1.5 times the mean.
     pub announce_jitter: f64,
     /// The time to live (TTL) of an entry that is not renewed. The default is 300 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub purge_after: Duration,
     /// The clock skew above which the node reports that its clock is behind those of most peers.
     ///
     /// No entry is rejected because of its timestamp. The default is 10 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub max_time_drift: Duration,
     /// The number of events that a subscriber can lag behind before it loses events. The default is
     /// 100.
@@ -69,16 +69,16 @@ pub struct Config {
     /// The interval between two round-trip time (RTT) measurements of one peer.
     ///
     /// The default is 30 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub rtt_probe_interval: Duration,
     /// The smoothed RTT above which a peer is hidden from the catalog. The default is no limit.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text::option")]
     pub max_rtt: Option<Duration>,
     /// The timeout for a graceful shutdown, in which the node drains its work and transfers
     /// leadership.
     ///
     /// The node leaves as soon as it has finished. The default is 15 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub graceful_departure_window: Duration,
     /// Whether the node uses mDNS if it has no bootstrap peers, or if a bootstrap peer has no
     /// address. The default is `true`.

@@ -70,7 +70,7 @@ pub struct Config {
     pub cache_bytes: Option<u64>,
     /// How long bootstrap peers without stored state wait for existing members.
     /// See [`with_bootstrap_wait`](super::NetworkBuilder::with_bootstrap_wait).
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text::option")]
     pub bootstrap_wait: Option<Duration>,
     /// The minimum number of bootstrap peers that must agree to create a group.
     /// See [`with_bootstrap_expect`](super::NetworkBuilder::with_bootstrap_expect).

@@ -37,8 +37,8 @@ async fn nodes_with_the_same_network_secret_discover_each_other_using_the_dht() 
     }
 }
 
-/// The parser of `mainline` recurses without a depth limit. Unless the Cargo profile optimises
-/// `mainline`, this test overflows the stack and aborts the process.
+/// A parser without a depth limit overflows the stack in an unoptimised build, and aborts the
+/// process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deeply_nested_datagram_is_dropped() {
     let next = UdpSocket::bind("127.0.0.1:0").await.unwrap();

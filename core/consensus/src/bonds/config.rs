@@ -36,7 +36,7 @@ pub struct Config {
     /// Groups, calls, jobs and consumers with standby producers suspect a peer after 2.5 intervals
     /// without a packet, or up to 10 intervals on an unreliable link. The link is closed after
     /// 20 intervals. The default is 250 ms.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub heartbeat_interval: Duration,
     /// The maximum random delay that is added to each heartbeat interval. The default is 20 ms.
     #[serde(skip)]
@@ -47,7 +47,7 @@ pub struct Config {
     pub(crate) max_missed_heartbeats: u32,
     /// The time that a peer has to answer a bond offer, and the idle timeout of an unused link. The
     /// default is 5 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub handshake_timeout: Duration,
     /// The maximum time for which a non-urgent message is delayed so that it can share a frame with
     /// other messages. The default is 50 ms.

@@ -112,10 +112,10 @@ impl LeadershipPreference {
 #[non_exhaustive]
 pub struct Config {
     /// The interval between the leader's heartbeats. Default: 500 ms.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub heartbeat_interval: Duration,
     /// The maximum random delay that is added to each heartbeat interval. Default: 150 ms.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub heartbeat_jitter: Duration,
     /// The number of heartbeat intervals after which an unresponsive voter may be demoted. The
     /// leader always waits for at least two election timeouts. Default: 10.
@@ -123,35 +123,35 @@ pub struct Config {
     /// The minimum time without a message from the leader before a voter starts an election. It
     /// must be at least twice the sum of the heartbeat interval and its jitter. Repeated
     /// elections extend it temporarily, by a factor of up to 4. Default: 2 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub election_timeout: Duration,
     /// The maximum random delay that is added to the election timeout. Default: 500 ms.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub election_timeout_jitter: Duration,
     /// The time after which an unanswered request to the leader is retried. Commands are sent again
     /// only if a probe then shows that they were lost. Default: 2 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub forward_timeout: Duration,
     /// The time after which a strong read fails if no quorum has confirmed it. A confirmed read
     /// waits for the local replica until the command timeout. Default: 2 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub query_timeout: Duration,
     /// The maximum number of entries per request during catch-up. A response ends at about 256 KiB,
     /// so it may contain fewer. Values above 65,536 are treated as 65,536. Default: 2,000.
     pub fetch_batch_size: u32,
     /// The timeout of a request for entries during catch-up. The request is then retried, with
     /// another member if possible. Default: 5 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub fetch_timeout: Duration,
     /// The timeout of a request for a snapshot manifest or chunk. The request is then retried, with
     /// another member if possible. Default: 15 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub snapshot_request_timeout: Duration,
     /// How long a snapshot and the log after it are retained for a member that is fetching them,
     /// measured from that member's last request. If the time runs out while the member is still
     /// restoring the snapshot, the member gets four times as long for its next attempt.
     /// Default: 10 s.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text")]
     pub snapshot_ttl: Duration,
     /// The maximum number of voters, from 1 to 7. Additional members are learners. Default: 5.
     pub max_voters: u32,
@@ -207,7 +207,7 @@ pub struct Config {
     /// With this setting, the loser of a split brain also discards its writes and switches to the
     /// winner, instead of being [sealed](crate::entries::Conflict). The setting of the loser's
     /// leader decides. Default: `None`.
-    #[serde(with = "humantime_serde")]
+    #[serde(with = "smalti_base::duration_text::option")]
     pub recover_after: Option<Duration>,
     /// Whether commands are applied on a blocking thread instead of the group's async task.
     ///

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use clap::Args;
-use humantime_serde::re::humantime::format_rfc3339_seconds;
+use humantime::format_rfc3339_seconds;
 use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
