@@ -162,6 +162,7 @@ impl JwtTicketBuilder {
             iat: Some(seconds(now)),
             cnf: self.subject.is_some().then(|| Confirmation {
                 kid: Some(holder.clone()),
+                other: BTreeMap::new(),
             }),
             sub: Some(self.subject.clone().unwrap_or(holder)),
             other,

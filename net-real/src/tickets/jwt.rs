@@ -1,5 +1,7 @@
 //! Validates JSON Web Tokens.
 
+mod membership;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
@@ -10,6 +12,7 @@ use smalti_base::time::Duration;
 use smalti_base::unique_id;
 use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, TicketValidator};
 
+use self::membership::Membership;
 use super::keys::{KeySet, VerifyingKey};
 use super::token::{Claims, Token, time};
 
@@ -43,6 +46,7 @@ pub struct Jwt {
     audiences: BTreeSet<String>,
     subject: Option<String>,
     claims: BTreeMap<String, Value>,
+    memberships: Vec<Membership>,
     leeway: Duration,
     max_lifetime: Option<Duration>,
     must_expire: bool,
@@ -79,6 +83,7 @@ impl Jwt {
             audiences: BTreeSet::new(),
             subject: None,
             claims: BTreeMap::new(),
+            memberships: Vec::new(),
             leeway: Duration::ZERO,
             max_lifetime: None,
             must_expire: true,
@@ -176,7 +181,10 @@ impl Jwt {
         self
     }
 
-    /// Requires a custom claim with exactly this value, in addition to the claims already required.
+    /// Requires a claim with exactly this value, in addition to the claims already required.
+    ///
+    /// For a list or a nested claim, use [`require_member`](Self::require_member). For `aud`, use
+    /// [`allow_audience`](Self::allow_audience).
     ///
     /// # Examples
     /// ```
@@ -188,6 +196,53 @@ impl Jwt {
     /// ```
     pub fn require_claim(mut self, name: impl Into<String>, value: impl Into<Value>) -> Self {
         self.claims.insert(name.into(), value.into());
+        self
+    }
+
+    /// Requires the claim at `path` to be a list that contains `value`, or to be `value` itself.
+    ///
+    /// `path` has the name of the claim, and then one name for each nested object. Names may
+    /// contain dots and slashes. A token must meet the requirements of all calls.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// // Accepts {"groups": ["eu", "staff"], "realm_access": {"roles": ["trader"]}}.
+    /// fn traders(key: VerifyingKey) -> Jwt {
+    ///     Jwt::with_key(key)
+    ///         .require_member(["groups"], "staff")
+    ///         .require_member(["realm_access", "roles"], "trader")
+    /// }
+    /// ```
+    pub fn require_member(
+        mut self,
+        path: impl IntoIterator<Item = impl Into<String>>,
+        value: impl Into<Value>,
+    ) -> Self {
+        self.memberships.push(Membership::Member {
+            path: path.into_iter().map(Into::into).collect(),
+            value: value.into(),
+        });
+        self
+    }
+
+    /// Requires one OAuth scope, in addition to the scopes already required.
+    ///
+    /// The scopes of a token are in its claim `scope`, or in `scp` if it has no such claim. They
+    /// are either a list, or one string in which spaces separate them.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::tickets::{Jwt, VerifyingKey};
+    ///
+    /// // Accepts {"scope": "orders:read orders:write"}.
+    /// fn writers(key: VerifyingKey) -> Jwt {
+    ///     Jwt::with_key(key).require_scope("orders:write")
+    /// }
+    /// ```
+    pub fn require_scope(mut self, scope: impl Into<String>) -> Self {
+        self.memberships.push(Membership::Scope(scope.into()));
         self
     }
 
@@ -248,6 +303,9 @@ impl Jwt {
     /// **Any node that obtains a copy of such a token can use it.** The holder must add it with
     /// [`add_ticket_for`](smalti_core::discovery::Discovery::add_ticket_for) and must not disclose
     /// it to other peers.
+    ///
+    /// A token with a confirmation claim (`cnf`) is never a bearer token, so it must still name the
+    /// node that presents it.
     pub const fn allow_unbound(mut self) -> Self {
         self.must_be_bound = false;
         self
@@ -275,9 +333,14 @@ impl Jwt {
         let id = holder.id().to_string();
         let confirmed = claims.cnf.as_ref().and_then(|cnf| cnf.kid.as_ref());
         let named = confirmed.or(claims.sub.as_ref());
-        let is_bound = confirmed.is_some() || named.is_some_and(|it| PeerId::from_str(it).is_ok());
+        // Safety: the issuer of a token with any kind of confirmation relies on a proof of that
+        // key, so a copy of the token must be useless.
+        let is_bound = claims.cnf.is_some() || named.is_some_and(|it| PeerId::from_str(it).is_ok());
         match named {
             Some(named) if named.eq_ignore_ascii_case(&id) => {}
+            _ if claims.cnf.is_some() && confirmed.is_none() => {
+                return reject("the token is bound to a key (`cnf`), but not to this node's id");
+            }
             _ if !is_bound && !self.must_be_bound => {}
             _ => return reject("the token was issued for another node, or is not bound to a node"),
         }
@@ -298,14 +361,18 @@ impl Jwt {
             let subject = describe_claim(claims.sub.as_deref());
             return reject(format!("the token's subject is {subject}"));
         }
+        let claims = serde_json::to_value(claims).expect("the claims were parsed from JSON");
         for (name, value) in &self.claims {
-            if claims.other.get(name) != Some(value) {
+            if claims.get(name) != Some(value) {
                 return reject(format!(
                     "the token lacks the claim `{name}` with the value {value}"
                 ));
             }
         }
-        Ok(())
+        match self.memberships.iter().find(|it| !it.holds(&claims)) {
+            Some(missing) => reject(format!("the token lacks {missing}")),
+            None => Ok(()),
+        }
     }
 
     fn validate_times(
@@ -363,6 +430,7 @@ impl TicketValidator for Jwt {
             audiences,
             subject,
             claims,
+            memberships,
             leeway,
             max_lifetime,
             must_expire,
@@ -370,10 +438,11 @@ impl TicketValidator for Jwt {
         } = self;
         let mut keys = keys.descriptions();
         keys.extend(extra_keys.iter().map(VerifyingKey::description));
+        let memberships: BTreeSet<_> = memberships.iter().map(Membership::to_string).collect();
         format!(
             "keys={keys:?} issuers={issuers:?} audiences={audiences:?} subject={subject:?} \
-             claims={claims:?} leeway={leeway:?} max_lifetime={max_lifetime:?} \
-             must_expire={must_expire} must_be_bound={must_be_bound}"
+             claims={claims:?} memberships={memberships:?} leeway={leeway:?} \
+             max_lifetime={max_lifetime:?} must_expire={must_expire} must_be_bound={must_be_bound}"
         )
     }
 }

@@ -4,21 +4,20 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, RwLock};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{
-    self, EcdsaKeyPair, EcdsaSigningAlgorithm, EcdsaVerificationAlgorithm, KeyPair,
-    UnparsedPublicKey,
+    self, EcdsaKeyPair, EcdsaSigningAlgorithm, EcdsaVerificationAlgorithm, Ed25519KeyPair, KeyPair,
+    RsaKeyPair, UnparsedPublicKey,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
+use rustls::pki_types::{AlgorithmIdentifier, alg_id};
+use rustls::sign::public_key_to_spki;
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, PeerId, SecretKey, Signature};
 use smalti_base::sync::IgnorePoison;
 use smalti_core::watch;
 
+use super::formats::{self, der, pem};
 use super::rsa;
 use crate::quic_runtime::random_bytes;
 
@@ -29,8 +28,7 @@ struct Curve {
     verification: &'static EcdsaVerificationAlgorithm,
     /// The length of an uncompressed point, in bytes.
     point_len: usize,
-    /// The DER bytes that precede the point in a `SubjectPublicKeyInfo` (RFC 5480).
-    prefix: &'static [u8],
+    identifier: AlgorithmIdentifier,
 }
 
 static P256: Curve = Curve {
@@ -38,10 +36,7 @@ static P256: Curve = Curve {
     signing: &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
     verification: &signature::ECDSA_P256_SHA256_FIXED,
     point_len: 65,
-    prefix: &[
-        0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08,
-        0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-    ],
+    identifier: alg_id::ECDSA_P256,
 };
 
 static P384: Curve = Curve {
@@ -49,24 +44,10 @@ static P384: Curve = Curve {
     signing: &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
     verification: &signature::ECDSA_P384_SHA384_FIXED,
     point_len: 97,
-    prefix: &[
-        0x30, 0x76, 0x30, 0x10, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x05,
-        0x2b, 0x81, 0x04, 0x00, 0x22, 0x03, 0x62, 0x00,
-    ],
+    identifier: alg_id::ECDSA_P384,
 };
 
-/// The DER bytes that precede an Ed25519 public key (RFC 8410).
-const ED25519_PREFIX: &[u8] = &[
-    0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
-];
-/// The DER bytes that precede an Ed25519 private key.
-const ED25519_PRIVATE_PREFIX: &[u8] = &[
-    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
-];
-
 /// An algorithm with which a [`SigningKey`] signs tokens.
-///
-/// A [`VerifyingKey`] additionally supports [RS256](VerifyingKey::rs256).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Algorithm {
@@ -82,6 +63,9 @@ pub enum Algorithm {
     Es384,
     /// `EdDSA` with an Ed25519 key.
     EdDsa,
+    /// RSA with PKCS #1 v1.5 padding and SHA-256. Such a key can be
+    /// [loaded](SigningKey::from_pem), but not generated.
+    Rs256,
 }
 
 impl Algorithm {
@@ -95,22 +79,13 @@ impl Algorithm {
             Self::Es256 => "ES256",
             Self::Es384 => "ES384",
             Self::EdDsa => "EdDSA",
+            Self::Rs256 => "RS256",
         }
     }
 }
 
 pub(super) fn invalid_key(reason: impl fmt::Display) -> Error {
     invalid_input(format!("invalid key: {reason}"))
-}
-
-fn pem(label: &str, der: &[u8]) -> String {
-    let text = STANDARD.encode(der);
-    let lines = text.as_bytes().chunks(64).map(String::from_utf8_lossy);
-    let lines: Vec<_> = lines.collect();
-    format!(
-        "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
-        lines.join("\n")
-    )
 }
 
 fn fingerprint(key: &[u8]) -> Digest {
@@ -122,7 +97,8 @@ type VerifyFn = dyn Fn(&[u8], &[u8]) -> bool + Send + Sync;
 
 /// A key that verifies the signatures of tokens.
 ///
-/// Each key has exactly one algorithm, and rejects tokens whose header specifies another.
+/// Each key has exactly one algorithm, and rejects tokens whose header specifies another. `EdDSA`
+/// and `Ed25519` (RFC 9864) are two names of one algorithm.
 ///
 /// # Examples
 /// ```
@@ -156,14 +132,14 @@ impl VerifyingKey {
     }
 
     fn public(
-        algorithm: &str,
-        der: Vec<u8>,
+        algorithm: Algorithm,
+        der: &[u8],
         checks: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
-            fingerprint: fingerprint(&der),
-            der: Some(der),
-            ..Self::custom(algorithm, checks)
+            fingerprint: fingerprint(der),
+            der: Some(der.to_vec()),
+            ..Self::custom(algorithm.name(), checks)
         }
     }
 
@@ -285,12 +261,15 @@ impl VerifyingKey {
         let name = curve.algorithm.name();
         let len = curve.point_len;
         if point.len() != len || point[0] != 4 {
-            let reason = format!("an {name} key must have {len} bytes and start with 4");
-            return Err(invalid_key(reason));
+            return Err(invalid_key(format_args!(
+                "an {name} key must be an uncompressed point, which has {len} bytes and starts \
+                 with 4"
+            )));
         }
         let key = UnparsedPublicKey::new(curve.verification, point.to_vec());
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature).is_ok();
-        Ok(Self::public(name, [curve.prefix, point].concat(), checks))
+        let der = public_key_to_spki(&curve.identifier, point);
+        Ok(Self::public(curve.algorithm, &der, checks))
     }
 
     /// Creates an RS256 key from a big-endian RSA modulus and public exponent.
@@ -312,9 +291,9 @@ impl VerifyingKey {
     /// ```
     pub fn rs256(modulus: &[u8], exponent: &[u8]) -> Result<Self, Error> {
         let key = rsa::PublicKey::new(modulus, exponent)?;
-        let der = key.to_der();
+        let der = public_key_to_spki(&alg_id::RSA_ENCRYPTION, key.to_der());
         let checks = move |message: &[u8], signature: &[u8]| key.verify(message, signature);
-        Ok(Self::public("RS256", der, checks))
+        Ok(Self::public(Algorithm::Rs256, &der, checks))
     }
 
     /// Creates an `EdDSA` key from an Ed25519 public key, which has the same format as a peer id.
@@ -334,17 +313,14 @@ impl VerifyingKey {
             let signature = <&[u8; 64]>::try_from(signature).map(Signature::from_bytes);
             signature.is_ok_and(|signature| public.verify(message, &signature).is_ok())
         };
-        let der = [ED25519_PREFIX, public.as_bytes()].concat();
-        Self::public(Algorithm::EdDsa.name(), der, checks)
+        let der = public_key_to_spki(&alg_id::ED25519, public.as_bytes());
+        Self::public(Algorithm::EdDsa, &der, checks)
     }
 
-    /// Parses a PEM public key (`-----BEGIN PUBLIC KEY-----`).
-    ///
-    /// The key's type determines the algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
-    /// Ed25519, and RS256 for RSA.
+    /// Parses a PEM public key or certificate, like [`parse_all`](Self::parse_all).
     ///
     /// # Errors
-    /// Fails if `text` is not a valid public key of one of these types.
+    /// Fails if `parse_all` fails, or finds more than one key.
     ///
     /// # Examples
     /// ```no_run
@@ -355,23 +331,46 @@ impl VerifyingKey {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn from_pem(text: &str) -> Result<Self, Error> {
-        let der = SubjectPublicKeyInfoDer::from_pem_slice(text.as_bytes());
-        let der = der.map_err(invalid_key)?;
-        for curve in [&P256, &P384] {
-            if let Some(point) = der.strip_prefix(curve.prefix) {
-                return Self::ecdsa(curve, point);
-            }
+        match <[Self; 1]>::try_from(Self::parse_all(text)?) {
+            Ok([key]) => Ok(key),
+            Err(keys) => Err(invalid_key(format_args!(
+                "found {} keys instead of one; load them with `VerifyingKey::parse_all`",
+                keys.len()
+            ))),
         }
-        if let Some((modulus, exponent)) = rsa::parse(&der) {
-            return Self::rs256(modulus, exponent);
-        }
-        let public = der.strip_prefix(ED25519_PREFIX);
-        match public.and_then(|public| <[u8; 32]>::try_from(public).ok()) {
-            Some(public) => Ok(Self::ed_dsa(PeerId::from_bytes(public))),
-            None => Err(invalid_key(
-                "expected a P-256, P-384, Ed25519 or RSA public key".to_owned(),
-            )),
-        }
+    }
+
+    /// Parses all usable public keys of a file, which has one of these formats:
+    ///
+    /// - A JSON Web Key Set (RFC 7517), or one of its keys. Each key retains its id (`kid`).
+    /// - PEM with any number of `PUBLIC KEY`, `RSA PUBLIC KEY` and `CERTIFICATE` sections. A
+    ///   certificate only supplies its key: its signature and its validity period are not checked.
+    ///   The authorities of a certificate chain are omitted.
+    ///
+    /// A key's type determines its algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
+    /// Ed25519, and RS256 for RSA. Keys for encryption are omitted, and other unusable keys are
+    /// omitted with a warning in the log.
+    ///
+    /// The file may have a byte order mark, and its line breaks may be CRLF, spaces or the two
+    /// characters `\n`. Lines that start with `#` are ignored.
+    ///
+    /// # Errors
+    /// Fails if the file is not UTF-8, is malformed, or has no usable key. The error contains no
+    /// part of the file.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use smalti::tickets::{Jwt, KeySet, VerifyingKey};
+    ///
+    /// let keys = KeySet::new(VerifyingKey::parse_all(std::fs::read("jwks.json")?)?);
+    /// let jwt = Jwt::with_keys(&keys);
+    ///
+    /// // After the provider has rotated its keys:
+    /// keys.replace(VerifyingKey::parse_all(std::fs::read("jwks.json")?)?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn parse_all(file: impl AsRef<[u8]>) -> Result<Vec<Self>, Error> {
+        formats::public_keys(file.as_ref())
     }
 
     /// Sets the key id. By default, the key has no id.
@@ -395,7 +394,7 @@ impl VerifyingKey {
     /// ```
     #[must_use]
     pub fn to_pem(&self) -> Option<String> {
-        self.der.as_ref().map(|der| pem("PUBLIC KEY", der))
+        self.der.as_ref().map(|der| pem::encode("PUBLIC KEY", der))
     }
 
     /// Returns whether this key produced `signature`.
@@ -404,9 +403,19 @@ impl VerifyingKey {
     /// Otherwise an attacker could use the public key as an HS256 secret, or claim that the token
     /// needs no signature.
     pub(super) fn has_signed(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> bool {
-        self.algorithm == algorithm
+        self.has_algorithm(algorithm)
             && !algorithm.eq_ignore_ascii_case("none")
             && (self.checks)(message, signature)
+    }
+
+    pub(super) fn has_algorithm(&self, name: &str) -> bool {
+        // A custom `EdDSA` key may be on another curve.
+        let is_ed25519 = self.der.is_some() && self.algorithm == Algorithm::EdDsa.name();
+        self.algorithm == name || (is_ed25519 && name == "Ed25519")
+    }
+
+    pub(super) fn is_duplicate_of(&self, other: &Self) -> bool {
+        self.fingerprint == other.fingerprint && self.id == other.id
     }
 
     /// Returns whether this key should be tried for a token with the key id `id`.
@@ -449,6 +458,8 @@ enum Secret {
     /// The key pair and its PKCS #8 encoding.
     Ecdsa(&'static Curve, Arc<(EcdsaKeyPair, Vec<u8>)>),
     EdDsa(Arc<SecretKey>),
+    /// The key pair and its PKCS #8 encoding.
+    Rsa(Arc<(RsaKeyPair, Vec<u8>)>),
 }
 
 impl SigningKey {
@@ -535,11 +546,16 @@ impl SigningKey {
         Self::new(Secret::EdDsa(Arc::new(key)))
     }
 
-    /// Parses a PEM private key (`-----BEGIN PRIVATE KEY-----`), as written by `openssl genpkey`.
+    /// Parses a PEM private key in PKCS #8 (`PRIVATE KEY`), SEC1 (`EC PRIVATE KEY`) or PKCS #1
+    /// (`RSA PRIVATE KEY`). Other sections are ignored.
+    ///
+    /// The text may have a byte order mark, and its line breaks may be CRLF, spaces or the two
+    /// characters `\n`.
     ///
     /// # Errors
-    /// Fails if `text` is not a P-256, P-384 or Ed25519 key in PKCS #8
-    /// format. Signing with RSA keys is not supported.
+    /// Fails unless `text` has exactly one private key, which is unencrypted and is an Ed25519,
+    /// P-256 or P-384 key, or an RSA key of 2,048 to 4,096 bits. The error contains no part of
+    /// `text`.
     ///
     /// # Examples
     /// ```no_run
@@ -551,16 +567,22 @@ impl SigningKey {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn from_pem(text: &str) -> Result<Self, Error> {
-        let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes());
-        let der = der.map_err(invalid_key)?;
-        let der = der.secret_pkcs8_der();
-        let ed25519 = der.strip_prefix(ED25519_PRIVATE_PREFIX);
-        if let Some(key) = ed25519.and_then(|key| <[u8; 32]>::try_from(key).ok()) {
-            return Ok(Self::ed_dsa(SecretKey::from_bytes(key)));
+        pem::private_key(text)
+    }
+
+    /// Parses a PKCS #8 private key. Returns `None` unless it is valid and has a supported type.
+    pub(super) fn from_pkcs8(pkcs8: &[u8]) -> Option<Self> {
+        if Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).is_ok() {
+            return der::ed25519_seed(pkcs8).map(|it| Self::ed_dsa(SecretKey::from_bytes(it)));
         }
-        let key = Self::ecdsa(&P256, der).or_else(|| Self::ecdsa(&P384, der));
-        let reason = "expected a P-256, P-384 or Ed25519 private key";
-        key.ok_or_else(|| invalid_key(reason))
+        if let Ok(pair) = RsaKeyPair::from_pkcs8(pkcs8) {
+            // `ring` rounds the size up, so it accepts some keys that no validator would.
+            pem::public_key(pair.public().as_ref()).ok()?;
+            // It detects damaged private exponents only when it signs.
+            rsa::sign(&pair, &[])?;
+            return Some(Self::new(Secret::Rsa(Arc::new((pair, pkcs8.to_vec())))));
+        }
+        Self::ecdsa(&P256, pkcs8).or_else(|| Self::ecdsa(&P384, pkcs8))
     }
 
     /// Parses a PKCS #8 private key. Returns `None` unless it is a valid key on `curve`.
@@ -573,7 +595,8 @@ impl SigningKey {
     /// Generates a random key.
     ///
     /// # Panics
-    /// Panics if the operating system's random number generator fails.
+    /// Panics for [`Algorithm::Rs256`], and if the operating system's random number generator
+    /// fails.
     ///
     /// # Examples
     /// ```
@@ -597,6 +620,7 @@ impl SigningKey {
             Algorithm::Es256 => ecdsa(&P256),
             Algorithm::Es384 => ecdsa(&P384),
             Algorithm::EdDsa => Some(Self::ed_dsa(SecretKey::from_bytes(random_bytes()))),
+            Algorithm::Rs256 => panic!("generate an RSA key with `openssl genrsa`, and load it"),
         };
         key.expect("a generated key is valid")
     }
@@ -625,9 +649,10 @@ impl SigningKey {
         let der = match &self.secret {
             Secret::Hmac(..) => return None,
             Secret::Ecdsa(_, key) => key.1.clone(),
-            Secret::EdDsa(key) => [ED25519_PRIVATE_PREFIX, key.as_bytes()].concat(),
+            Secret::EdDsa(key) => der::ed25519_pkcs8(key.as_bytes()),
+            Secret::Rsa(key) => key.1.clone(),
         };
-        Some(pem("PRIVATE KEY", &der))
+        Some(pem::encode("PRIVATE KEY", &der))
     }
 
     pub(super) fn id(&self) -> Option<&str> {
@@ -641,6 +666,7 @@ impl SigningKey {
             Secret::Hmac(algorithm, _) => algorithm,
             Secret::Ecdsa(curve, _) => curve.algorithm,
             Secret::EdDsa(_) => Algorithm::EdDsa,
+            Secret::Rsa(_) => Algorithm::Rs256,
         }
     }
 
@@ -675,6 +701,8 @@ impl SigningKey {
             Secret::Ecdsa(curve, key) => VerifyingKey::ecdsa(curve, key.0.public_key().as_ref())
                 .expect("the public key is a point on the curve"),
             Secret::EdDsa(key) => VerifyingKey::ed_dsa(key.peer_id()),
+            Secret::Rsa(key) => pem::public_key(key.0.public().as_ref())
+                .expect("the public key was checked when the key was loaded"),
         };
         match &self.id {
             Some(id) => key.with_id(id),
@@ -691,6 +719,9 @@ impl SigningKey {
                 signature.as_ref().to_vec()
             }
             Secret::EdDsa(key) => key.sign(message).to_bytes().to_vec(),
+            Secret::Rsa(key) => {
+                rsa::sign(&key.0, message).expect("the key has signed when it was loaded")
+            }
         }
     }
 }

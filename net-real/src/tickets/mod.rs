@@ -8,6 +8,7 @@
 //! | Issue JSON Web Tokens | [`JwtTicketBuilder`], [`SigningKey`] |
 //! | Present a token from another issuer | [`Token::ticket`] |
 //! | Validate tokens | [`Jwt`], [`VerifyingKey`] |
+//! | Load the keys of an identity provider | [`VerifyingKey::parse_all`] |
 //! | Rotate the issuer's key | [`KeySet`] |
 //! | Require Intel TDX attestation | the module `tdx`, with the Cargo feature `tdx` |
 //! | Validate a custom credential | [`TicketPredicate`], [`TicketValidator`] |
@@ -44,6 +45,7 @@
 //!   validating node's clock.
 
 mod builder;
+mod formats;
 mod jwt;
 mod keys;
 mod rsa;

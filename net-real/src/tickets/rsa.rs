@@ -1,19 +1,13 @@
-//! RSA public keys for RS256, and their encoding as a `SubjectPublicKeyInfo` (RFC 3279).
+//! RSA keys for RS256.
 
-use ring::signature::{RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents};
-
+use ring::rand::SystemRandom;
+use ring::signature::{
+    RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents,
+};
 use smalti_base::Error;
 
+use super::formats::der::RsaNumbers;
 use super::keys::invalid_key;
-
-const INTEGER: u8 = 0x02;
-const BIT_STRING: u8 = 0x03;
-const SEQUENCE: u8 = 0x30;
-
-/// The DER `AlgorithmIdentifier` of `rsaEncryption`.
-const RSA_ENCRYPTION: &[u8] = &[
-    0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00,
-];
 
 pub(super) struct PublicKey(RsaPublicKeyComponents<Vec<u8>>);
 
@@ -45,55 +39,26 @@ impl PublicKey {
         result.is_ok()
     }
 
+    /// Encodes the key in PKCS #1.
     pub(super) fn to_der(&self) -> Vec<u8> {
-        let integer = |number: &[u8]| {
-            // DER integers are signed.
-            let sign: &[u8] = if number[0] < 0x80 { &[] } else { &[0] };
-            write(INTEGER, &[sign, number])
+        let numbers = RsaNumbers {
+            modulus: &self.0.n,
+            exponent: &self.0.e,
         };
-        let key = write(SEQUENCE, &[&integer(&self.0.n), &integer(&self.0.e)]);
-        write(
-            SEQUENCE,
-            &[RSA_ENCRYPTION, &write(BIT_STRING, &[&[0], &key])],
-        )
+        numbers.to_der()
     }
 }
 
-/// Returns the modulus and the exponent, or `None` if `der` is not an RSA public key.
-pub(super) fn parse(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let info = read_last(SEQUENCE, der)?;
-    let key = read_last(BIT_STRING, info.strip_prefix(RSA_ENCRYPTION)?)?;
-    let key = read_last(SEQUENCE, key.strip_prefix(&[0])?)?;
-    let (modulus, rest) = read(INTEGER, key)?;
-    Some((modulus, read_last(INTEGER, rest)?))
-}
-
-/// Splits `der` into the contents of its first element, which must have `tag`, and the remainder.
-fn read(tag: u8, der: &[u8]) -> Option<(&[u8], &[u8])> {
-    match der.strip_prefix(&[tag])? {
-        [len @ 0..=0x7f, rest @ ..] | [0x81, len, rest @ ..] => {
-            rest.split_at_checked(usize::from(*len))
-        }
-        [0x82, high, low, rest @ ..] => {
-            rest.split_at_checked(u16::from_be_bytes([*high, *low]).into())
-        }
-        _ => None,
-    }
-}
-
-fn read_last(tag: u8, der: &[u8]) -> Option<&[u8]> {
-    let (contents, rest) = read(tag, der)?;
-    rest.is_empty().then_some(contents)
-}
-
-/// Encodes an element whose contents are the concatenation of `parts`.
-fn write(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let contents = parts.concat();
-    let mut len = without_leading_zeros(&contents.len().to_be_bytes());
-    if contents.len() >= 0x80 {
-        len.insert(0, 0x80 | len.len() as u8);
-    }
-    [vec![tag], len, contents].concat()
+/// Signs `message`. Returns `None` if the key is inconsistent.
+pub(super) fn sign(key: &RsaKeyPair, message: &[u8]) -> Option<Vec<u8>> {
+    let mut signature = vec![0; key.public().modulus_len()];
+    let result = key.sign(
+        &RSA_PKCS1_SHA256,
+        &SystemRandom::new(),
+        message,
+        &mut signature,
+    );
+    result.ok().map(|()| signature)
 }
 
 fn without_leading_zeros(number: &[u8]) -> Vec<u8> {

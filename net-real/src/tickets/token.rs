@@ -117,6 +117,10 @@ pub struct Confirmation {
         skip_serializing_if = "Option::is_none"
     )]
     pub kid: Option<String>,
+    /// All other members by name, such as `jkt`. They bind the token to keys that Smalti cannot
+    /// check.
+    #[serde(flatten)]
+    pub other: BTreeMap<String, Value>,
 }
 
 /// Deserializes a claim that is present, rejecting `null`.
@@ -163,7 +167,7 @@ pub(super) fn time(seconds: f64) -> WallTime {
 /// assert!(token.is_signed_by(&key.verifying_key()));
 /// # Ok::<(), smalti::tickets::InvalidTicket>(())
 /// ```
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub struct Token {
     pub(super) header: Header,
     pub(super) claims: Claims,
@@ -263,7 +267,7 @@ impl Token {
     }
 
     /// Creates a ticket from an encoded token that was issued elsewhere. The signature is not
-    /// verified.
+    /// verified. A byte order mark and surrounding whitespace are removed.
     ///
     /// # Errors
     /// Fails if the token exceeds 8 KiB, does not consist of three base64url parts, or has invalid
@@ -279,13 +283,23 @@ impl Token {
     /// # Ok(()) }
     /// ```
     pub fn ticket(text: &str) -> Result<Ticket, InvalidTicket> {
-        let text = text.trim_ascii();
+        let text = text.trim_start_matches('\u{feff}').trim_ascii();
         let token = Self::parse(text.as_bytes())?;
         let ticket = Ticket::new(Jwt::CLASS, text.to_owned());
         Ok(match token.claims.exp {
             Some(exp) => ticket.expiring_at(time(exp)),
             None => ticket,
         })
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // With its signature, the token could be used by whoever reads the log.
+        f.debug_struct("Token")
+            .field("header", &self.header)
+            .field("claims", &self.claims)
+            .finish_non_exhaustive()
     }
 }
 

@@ -7,6 +7,7 @@ use smalti_core::discovery::{PeerAddr, PeerEntry};
 use smalti_core::tickets::Ticket;
 
 use super::*;
+use crate::tickets::formats::pem;
 use crate::tickets::{Algorithm, JwtTicketBuilder, SigningKey};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -154,9 +155,92 @@ fn unbound_tokens_are_accepted_only_if_allowed() {
     for claims in [
         r#"{"sub":"svc","cnf":{"kid":"00"}}"#.to_owned(),
         format!(r#"{{"sub":"{other}"}}"#),
+        // So is a token that is bound to any other key (RFC 7800, RFC 8705 and RFC 9449).
+        r#"{"sub":"svc","cnf":{"jkt":"AAAA"}}"#.to_owned(),
+        r#"{"cnf":{"x5t#S256":"AAAA"}}"#.to_owned(),
+        r#"{"cnf":{"jwk":{"kty":"OKP"}}}"#.to_owned(),
+        r#"{"cnf":{}}"#.to_owned(),
     ] {
         let bound = signed_token(r#"{"alg":"EdDSA"}"#, &claims, |it| key.sign(it));
         assert!(validate(&jwt().allow_unbound(), &bound, node(), at(1)).is_err());
+    }
+}
+
+#[test]
+fn ed25519_is_another_name_only_for_ed25519_keys() {
+    let token =
+        |key: &SigningKey| signed_token(r#"{"alg":"Ed25519"}"#, r#"{"exp":9}"#, |it| key.sign(it));
+    let [ed25519, p256] = [Algorithm::EdDsa, Algorithm::Es256].map(SigningKey::generate);
+    assert!(accepts(&ed25519.verifying_key(), &token(&ed25519)));
+    assert!(!accepts(&p256.verifying_key(), &token(&p256)));
+    let custom = VerifyingKey::custom("EdDSA", |_, _| true);
+    assert!(!accepts(&custom, &token(&ed25519)));
+}
+
+#[test]
+fn claims_members_and_scopes_can_be_required() {
+    type Rule = fn(Jwt) -> Jwt;
+    // Each rule has claims that it accepts, and claims that it rejects.
+    let cases: [(Rule, &[&str], &[&str]); 6] = [
+        (
+            |it| it.require_claim("iss", "ops"),
+            &[r#"{"iss":"ops"}"#],
+            &[r#"{"iss":"ops2"}"#],
+        ),
+        (
+            |it| it.require_claim("roles", "a"),
+            &[r#"{"roles":"a"}"#],
+            &[r#"{"roles":["a"]}"#, r#"{"roles":"a b"}"#],
+        ),
+        (
+            |it| it.require_member(["x.io/roles"], "a"),
+            &[r#"{"x.io/roles":["b","a"]}"#, r#"{"x.io/roles":"a"}"#],
+            &[
+                r#"{"x.io/roles":["ab","A",["a"]]}"#,
+                r#"{"x.io/roles":"a b"}"#,
+                r#"{"x.io/roles":{"a":false}}"#,
+                r#"{"x":{"io/roles":["a"]}}"#,
+            ],
+        ),
+        (
+            |it| it.require_member(["realm", "roles"], "a"),
+            &[r#"{"realm":{"roles":["a"]}}"#],
+            &[r#"{"roles":["a"]}"#, r#"{"realm":"a"}"#, r#"{"realm":[]}"#],
+        ),
+        (
+            |it| it.require_member(["ids"], 1).require_member(["ids"], 2),
+            &[r#"{"ids":[2,1]}"#],
+            &[r#"{"ids":[1]}"#, r#"{"ids":[2,"1"]}"#],
+        ),
+        (
+            |it| it.require_scope("write"),
+            &[
+                r#"{"scope":"read write"}"#,
+                r#"{"scope":["write"]}"#,
+                r#"{"scp":"write"}"#,
+                r#"{"scp":["read","write"]}"#,
+            ],
+            &[
+                r#"{"scope":"overwrite write:own"}"#,
+                r#"{"scope":["no write"]}"#,
+                r#"{"scope":"read","scp":"write"}"#,
+            ],
+        ),
+    ];
+    let key = SigningKey::generate(Algorithm::Hs256);
+    for (rule, accepted, rejected) in cases {
+        let jwt = rule(Jwt::with_key(key.verifying_key()));
+        let jwt = jwt.allow_unbound().allow_non_expiring();
+        for claims in [accepted, rejected, &["{}"]].concat() {
+            let token = signed_token(r#"{"alg":"HS256"}"#, claims, |it| key.sign(it));
+            match validate(&jwt, &token, node(), at(1)) {
+                Ok(_) => assert!(accepted.contains(&claims), "{claims}"),
+                Err(reason) => assert!(
+                    !accepted.contains(&claims) && reason.starts_with("the token lacks"),
+                    "{claims}: {reason}"
+                ),
+            }
+        }
     }
 }
 
@@ -343,7 +427,7 @@ fn public_keys_round_trip_and_truncated_keys_are_rejected() {
         let key = VerifyingKey::from_pem(&vector(name)).unwrap();
         assert_eq!(key.to_pem(), Some(vector(name)));
         let der = key.der.unwrap();
-        assert!((0..der.len()).all(|len| crate::tickets::rsa::parse(&der[..len]).is_none()));
+        assert!((0..der.len()).all(|len| pem::public_key(&der[..len]).is_err()));
     }
 }
 
@@ -364,7 +448,12 @@ fn settings_distinguish_keys_and_rules_without_revealing_a_secret() {
     let jwt = |secret| Jwt::with_key(VerifyingKey::hs256(&[secret; 32]).unwrap());
     assert_eq!(jwt(b'a').settings(), jwt(b'a').settings());
     assert!(!jwt(b'a').settings().contains("aaaa"));
-    for other in [jwt(b'b'), jwt(b'a').allow_audience("shop")] {
+    for other in [
+        jwt(b'b'),
+        jwt(b'a').allow_audience("shop"),
+        jwt(b'a').require_scope("write"),
+        jwt(b'a').require_member(["roles"], "trader"),
+    ] {
         assert_ne!(jwt(b'a').settings(), other.settings());
     }
 }

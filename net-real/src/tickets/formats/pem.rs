@@ -1,0 +1,148 @@
+//! Keys and certificates in PEM (RFC 7468).
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::pem::{Error as PemError, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, alg_id};
+use smalti_base::Error;
+use smalti_base::id::PeerId;
+
+use super::der::{self, KeyInfo, RsaNumbers};
+use super::{PRIVATE_KEY, normalize};
+use crate::tickets::keys::{SigningKey, VerifyingKey, invalid_key};
+
+/// The dashes on each side of a `BEGIN` or `END` marker.
+const DASHES: &str = "-----";
+
+pub(in crate::tickets) fn encode(label: &str, der: &[u8]) -> String {
+    let text = STANDARD.encode(der);
+    let lines = text.as_bytes().chunks(64).map(String::from_utf8_lossy);
+    let lines = Vec::from_iter(lines).join("\n");
+    format!("{DASHES}BEGIN {label}{DASHES}\n{lines}\n{DASHES}END {label}{DASHES}\n")
+}
+
+/// Parses the only private key in `text`.
+pub(in crate::tickets) fn private_key(text: &str) -> Result<SigningKey, Error> {
+    let text = normalize(text.as_bytes())?;
+    // The headers of the traditional format are not base64, which would be reported as damage.
+    if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
+        let reason = "the private key is encrypted; decrypt it with `openssl pkey -in FILE`";
+        return Err(invalid_key(reason));
+    }
+    let key = match &sections::<PrivateKeyDer<'_>>(&text)?[..] {
+        [] => {
+            return Err(invalid_key(
+                "found no private key; expected PEM with BEGIN PRIVATE KEY, BEGIN EC PRIVATE KEY \
+                 or BEGIN RSA PRIVATE KEY",
+            ));
+        }
+        [PrivateKeyDer::Pkcs1(key)] => {
+            SigningKey::from_pkcs8(&der::pkcs8(&alg_id::RSA_ENCRYPTION, key.secret_pkcs1_der()))
+        }
+        [PrivateKeyDer::Sec1(key)] => [alg_id::ECDSA_P256, alg_id::ECDSA_P384]
+            .iter()
+            .find_map(|curve| SigningKey::from_pkcs8(&der::pkcs8(curve, key.secret_sec1_der()))),
+        [key] => SigningKey::from_pkcs8(key.secret_der()),
+        several => {
+            let count = several.len();
+            let reason = format!("found {count} private keys; keep only the one that signs");
+            return Err(invalid_key(reason));
+        }
+    };
+    key.ok_or_else(|| {
+        invalid_key(
+            "the private key is damaged or unsupported; expected Ed25519, P-256 or P-384 with a \
+             named curve and the public key, or RSA with 2048 to 4096 bits",
+        )
+    })
+}
+
+/// Parses each public key in `text`, and then the key of each certificate.
+pub(super) fn public_keys(text: &str) -> Result<Vec<Result<VerifyingKey, Error>>, Error> {
+    // The parser skips the label of PKCS #1. `public_key` recognizes that format by its structure.
+    let text = text.replace(" RSA PUBLIC KEY-----", " PUBLIC KEY-----");
+    // This check precedes the parser, which reports an encrypted private key as damaged.
+    let has_section = |label| text.contains(&format!("{DASHES}BEGIN {label}{DASHES}"));
+    if !has_section("PUBLIC KEY") && !has_section("CERTIFICATE") {
+        return Err(invalid_key(if text.contains(" PRIVATE KEY-----") {
+            PRIVATE_KEY
+        } else {
+            "found no public key; expected a JSON Web Key Set, or PEM with BEGIN PUBLIC KEY, \
+             BEGIN RSA PUBLIC KEY or BEGIN CERTIFICATE"
+        }));
+    }
+    let keys = sections::<SubjectPublicKeyInfoDer<'_>>(&text)?;
+    let certificates = sections::<CertificateDer<'_>>(&text)?;
+    let keys = keys.iter().map(|der| public_key(der));
+    Ok(keys.chain(certified_keys(&certificates)).collect())
+}
+
+/// Returns the keys of `certificates`, except for those of the authorities in a chain.
+fn certified_keys(certificates: &[CertificateDer<'_>]) -> Vec<Result<VerifyingKey, Error>> {
+    // Unlike `EndEntityCert`, this accepts certificates of version 1, which Keycloak publishes.
+    let parsed = certificates.iter().map(webpki::anchor_from_trusted_cert);
+    let parsed: Vec<_> = parsed.collect();
+    // Safety: an authority vouches for the issuer's key, but must not be able to sign tokens.
+    // `webpki` does not expose the issuer of version 1, so search for the encoded name.
+    let is_authority = |subject: &[u8]| {
+        let name = der::sequence(subject);
+        let mut others = certificates.iter().zip(&parsed);
+        others.any(|(der, other)| {
+            !other.as_ref().is_ok_and(|other| *other.subject == *subject)
+                && der.windows(name.len()).any(|part| part == name)
+        })
+    };
+    let keys = parsed.iter().filter_map(|certificate| match certificate {
+        Ok(it) if !it.subject.is_empty() && is_authority(&it.subject) => None,
+        Ok(it) => Some(public_key(&webpki::spki_for_anchor(it))),
+        Err(_) => Some(Err(invalid_key("the certificate is damaged"))),
+    });
+    keys.collect()
+}
+
+/// Parses a `SubjectPublicKeyInfo`, or an RSA key in PKCS #1.
+pub(in crate::tickets) fn public_key(der: &[u8]) -> Result<VerifyingKey, Error> {
+    let damaged = || invalid_key("the public key is damaged");
+    let rsa = |der| {
+        let numbers = RsaNumbers::parse(der).ok_or_else(damaged)?;
+        VerifyingKey::rs256(numbers.modulus, numbers.exponent)
+    };
+    let Some(KeyInfo { algorithm, key }) = KeyInfo::parse(der) else {
+        return rsa(der);
+    };
+    if algorithm == &*alg_id::RSA_ENCRYPTION {
+        rsa(key)
+    } else if algorithm == &*alg_id::ECDSA_P256 {
+        VerifyingKey::es256(key)
+    } else if algorithm == &*alg_id::ECDSA_P384 {
+        VerifyingKey::es384(key)
+    } else if algorithm == &*alg_id::ED25519 {
+        let key = key.try_into().map_err(|_| damaged())?;
+        Ok(VerifyingKey::ed_dsa(PeerId::from_bytes(key)))
+    } else {
+        let reason = "expected a P-256, P-384, Ed25519 or RSA public key";
+        Err(invalid_key(reason))
+    }
+}
+
+/// Decodes all sections of the type `T`.
+fn sections<T: PemObject>(text: &str) -> Result<Vec<T>, Error> {
+    // The parser requires each marker on a line of its own, and ignores other whitespace. Some JSON
+    // encoders escape the slashes of base64.
+    let parts = text.split(DASHES).map(|part| {
+        if part.starts_with("BEGIN ") || part.starts_with("END ") {
+            format!("\n{DASHES}{part}{DASHES}\n")
+        } else {
+            part.replace(r"\/", "/")
+        }
+    });
+    let text: String = parts.collect();
+    let sections = T::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>();
+    sections.map_err(|error| {
+        invalid_key(match error {
+            PemError::MissingSectionEnd { .. } => "a PEM section lacks its END line",
+            PemError::Base64Decode(_) => "a PEM section is not valid base64",
+            _ => "a PEM section is malformed",
+        })
+    })
+}
