@@ -19,9 +19,9 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{self, bounded_list};
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, DhtKeys, LocalDiscovery, Presence};
+use smalti_core::runtime::{BoxFuture, DhtKeys, ListingChange, LocalDiscovery, Presence};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 use crate::quic_runtime::random_bytes;
@@ -51,9 +51,9 @@ const STARTUP_READ_INTERVAL: Duration = Duration::from_secs(2);
 const READ_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// The time within which two nodes that start together discover each other. A node publishes its
-/// listing within about 3 s. Its peer starts a read every 4 s, because each read takes about 2 s
-/// and is followed by a pause of 2 s.
+/// The time within which two nodes discover each other once both have joined the DHT. A node
+/// publishes its listing within about 3 s. Its peer starts a read every 4 s, because each read
+/// takes about 2 s and is followed by a pause of 2 s.
 const DISCOVERY_DELAY: Duration = Duration::from_secs(8);
 
 /// A node's record in a slot.
@@ -68,7 +68,8 @@ struct Listing {
 
 /// A handle to the DHT discovery task of one node.
 pub(crate) struct DhtDiscovery {
-    found: mpsc::UnboundedReceiver<PeerAddr>,
+    found: mpsc::UnboundedReceiver<ListingChange>,
+    has_joined: watch::Receiver<bool>,
     task: AbortHandle,
 }
 
@@ -83,34 +84,43 @@ impl DhtDiscovery {
     ) -> Self {
         let writer = SlotClient::new(keys);
         let (sender, found) = mpsc::unbounded_channel();
+        let (joined, has_joined) = watch::channel(false);
         let task = tokio.spawn(async move {
-            match join(bootstrap_nodes).await {
-                Ok(dht) => search(&dht, &writer, &presence, &sender).await,
-                Err(error) => {
-                    tracing::warn!(%error, "DHT discovery is unavailable");
-                }
-            }
+            let dht = join(bootstrap_nodes).await;
+            joined.send_replace(true);
+            search(&dht, &writer, &presence, &sender).await;
         });
-        let task = task.abort_handle();
-        Self { found, task }
+        Self {
+            found,
+            has_joined,
+            task: task.abort_handle(),
+        }
     }
 }
 
 /// Joins the DHT, retrying until one of its nodes responds.
-async fn join(bootstrap_nodes: Option<Vec<String>>) -> io::Result<AsyncDht> {
+async fn join(bootstrap_nodes: Option<Vec<String>>) -> AsyncDht {
     let mut has_warned = false;
     loop {
-        let bootstrap_nodes = bootstrap_nodes.clone();
-        // `start` blocks while it resolves host names, which it does only once.
-        let started = tokio::task::spawn_blocking(move || start(bootstrap_nodes.as_deref())).await;
-        let dht = started.map_err(io::Error::other).flatten()?.as_async();
-        if dht.bootstrapped().await {
-            return Ok(dht);
-        }
+        let error = match try_join(bootstrap_nodes.clone()).await {
+            Ok(dht) => return dht,
+            Err(error) => error,
+        };
         if !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!("DHT is not responding; retrying");
+            tracing::warn!(%error, "DHT is not responding; retrying");
         }
         tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn try_join(bootstrap_nodes: Option<Vec<String>>) -> io::Result<AsyncDht> {
+    // `start` blocks while it resolves host names, which it does only once.
+    let started = tokio::task::spawn_blocking(move || start(bootstrap_nodes.as_deref())).await;
+    let dht = started.map_err(io::Error::other).flatten()?.as_async();
+    if dht.bootstrapped().await {
+        Ok(dht)
+    } else {
+        Err(io::Error::other("no bootstrap node has answered"))
     }
 }
 
@@ -127,12 +137,20 @@ fn start(bootstrap_nodes: Option<&[String]>) -> io::Result<Dht> {
 }
 
 impl LocalDiscovery for DhtDiscovery {
-    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+    fn next(&mut self) -> BoxFuture<'_, ListingChange> {
         Box::pin(async {
             match self.found.recv().await {
                 Some(found) => found,
                 None => std::future::pending().await,
             }
+        })
+    }
+
+    fn bootstrapped(&self) -> BoxFuture<'static, ()> {
+        let mut has_joined = self.has_joined.clone();
+        Box::pin(async move {
+            // Fails only if the search has been stopped.
+            let _ = has_joined.wait_for(|has_joined| *has_joined).await;
         })
     }
 
@@ -152,12 +170,12 @@ async fn search(
     dht: &AsyncDht,
     writer: &SlotClient,
     presence: &Presence,
-    found: &mpsc::UnboundedSender<PeerAddr>,
+    found: &mpsc::UnboundedSender<ListingChange>,
 ) {
     let started = Instant::now();
     let mut next_write = started;
     let mut written_at = None;
-    let mut seen = BTreeMap::new();
+    let mut known = KnownSlots::default();
     loop {
         let is_due = Instant::now() >= next_write;
         let write = async {
@@ -180,25 +198,15 @@ async fn search(
             }
             None => {}
         }
-        let listed: Vec<Listing> = read.into_iter().flat_map(|(listed, _)| listed).collect();
         // A concurrent write by another node may have overwritten this node's listing without an
         // error.
-        let is_listed = listed.iter().any(|it| it.peer == presence.peer);
+        let is_local = |listing: &Listing| listing.peer == presence.peer;
+        let is_listed = read.iter().any(|(listed, _)| listed.iter().any(is_local));
         if !is_listed && written_at.is_some_and(|at| at.elapsed() > RETRY_DELAY) {
             next_write = Instant::now();
         }
-        for listed in listed {
-            // A republished listing also counts as new, because the peer may have been down when it
-            // was last dialled.
-            let is_new = seen.get(&listed.peer) != Some(&listed);
-            if listed.peer == presence.peer || !is_new {
-                continue;
-            }
-            seen.insert(listed.peer, listed.clone());
-            if found
-                .send(PeerAddr::new(listed.peer, listed.addresses))
-                .is_err()
-            {
+        for change in known.update(now(), read) {
+            if change.peer() != presence.peer && found.send(change).is_err() {
                 return;
             }
         }
@@ -208,6 +216,41 @@ async fn search(
             READ_INTERVAL
         };
         tokio::time::sleep(pause).await;
+    }
+}
+
+/// The listings of each slot, as of the last read that has found the slot.
+#[derive(Default)]
+struct KnownSlots([Vec<Listing>; SLOTS as usize]);
+
+impl KnownSlots {
+    /// Records the results of [`SlotClient::read`] for all slots, and returns the changes. `now` is
+    /// in seconds since the Unix epoch.
+    fn update(&mut self, now: u64, read: Vec<(Vec<Listing>, Option<i64>)>) -> Vec<ListingChange> {
+        let before = self.by_peer();
+        for (slot, (listed, sequence)) in self.0.iter_mut().zip(read) {
+            // A read also finds nothing while the DHT is unreachable.
+            if sequence.is_some() {
+                *slot = listed;
+            }
+            slot.retain(|listing| listing.at >= now.saturating_sub(LISTING_TTL_SECS));
+        }
+        let after = self.by_peer();
+        let removed = before.keys().filter(|peer| !after.contains_key(peer));
+        let mut changes = Vec::from_iter(removed.copied().map(ListingChange::Unlisted));
+        for (peer, listing) in after {
+            // A republished listing is also reported, because the peer may have just restarted.
+            if before.get(&peer) != Some(&listing) {
+                let address = PeerAddr::new(peer, listing.addresses);
+                changes.push(ListingChange::Listed(address));
+            }
+        }
+        changes
+    }
+
+    fn by_peer(&self) -> BTreeMap<PeerId, Listing> {
+        let all = self.0.iter().flatten();
+        all.map(|listing| (listing.peer, listing.clone())).collect()
     }
 }
 
@@ -341,6 +384,30 @@ mod tests {
         assert!(sealed.len() <= ENTRY_LEN_MAX, "{}", sealed.len());
         assert_eq!(writer.open(&sealed), Some(all));
         assert_eq!(writer.open(&sealed[1..]), None);
+    }
+
+    #[test]
+    fn a_peer_is_listed_until_its_listing_is_replaced_or_expires() {
+        let address = SocketAddr::from(([192, 0, 2, 1], 1));
+        let id = |byte| PeerId::from_bytes([byte; 32]);
+        let slot = |byte, at| {
+            let listing = Listing {
+                peer: id(byte),
+                addresses: vec![address],
+                at,
+            };
+            vec![(vec![listing], Some(1))]
+        };
+        let failed = || vec![(Vec::new(), None)];
+        let listed = |byte| ListingChange::Listed(PeerAddr::new(id(byte), [address]));
+        let unlisted = |byte| ListingChange::Unlisted(id(byte));
+        let mut known = KnownSlots::default();
+        assert_eq!(known.update(0, slot(1, 0)), [listed(1)]);
+        assert_eq!(known.update(1, slot(1, 0)), []);
+        assert_eq!(known.update(2, failed()), []);
+        assert_eq!(known.update(3, slot(1, 3)), [listed(1)]);
+        assert_eq!(known.update(4, slot(2, 4)), [unlisted(1), listed(2)]);
+        assert_eq!(known.update(5 + LISTING_TTL_SECS, failed()), [unlisted(2)]);
     }
 
     #[test]

@@ -5,27 +5,26 @@
 //! A record is only a hint about an address to dial. The peer must still prove its key and the
 //! network secret.
 //!
-//! The daemon of `mdns-sd` caches the records of any host without a limit, for as long as that host
-//! requests. A task therefore replaces a daemon whose cache has grown too large. The daemon
-//! handles commands only while its socket is empty, so it cannot be replaced during a flood that
-//! saturates it.
+//! The daemon of `mdns-sd` ignores new services once its cache is full, and ends a search whose
+//! events are read too slowly. It is replaced in both cases.
 //!
 //! A protected node uses the responder in [`loopback`] instead of that daemon.
 
 mod loopback;
 mod packets;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use futures_util::FutureExt;
 use mdns_sd::{
     IfKind, MDNS_PORT, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo,
 };
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
+use smalti_core::runtime::{BoxFuture, ListingChange, LocalDiscovery, Presence};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -41,22 +40,17 @@ const NETWORK: &str = "n";
 /// The key of the TXT property that contains the node's id.
 const PEER: &str = "p";
 
-/// The number of cached records above which the daemon is restarted. A node has about five.
-const RECORDS_MAX: i64 = 4_096;
-/// The number of timers above which the daemon is restarted. The daemon adds two timers whenever it
-/// receives a record, even if the record is already cached.
-const TIMERS_MAX: i64 = 65_536;
-/// The interval at which the size of the daemon's cache is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which a daemon is checked while it stops.
+const STOP_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause before a new daemon starts. It limits the announcements and queries that a flood can
 /// cause.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// The maximum number of discovered peers that wait for the node.
+/// The maximum number of changes that wait for the node.
 const FOUND_MAX: usize = 64;
 
 /// A handle to the mDNS discovery of one node, which stops when the handle is dropped.
 pub(crate) struct Mdns {
-    found: mpsc::Receiver<PeerAddr>,
+    found: mpsc::Receiver<ListingChange>,
     task: AbortHandle,
 }
 
@@ -91,7 +85,7 @@ impl Mdns {
 }
 
 impl LocalDiscovery for Mdns {
-    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+    fn next(&mut self) -> BoxFuture<'_, ListingChange> {
         Box::pin(async {
             match self.found.recv().await {
                 Some(found) => found,
@@ -112,19 +106,16 @@ impl Drop for Mdns {
     }
 }
 
-/// Reports the discovered peers to `found`, and replaces each daemon that is flooded or has failed.
+/// Reports the discovered peers to `found`, and replaces each daemon whose search ends.
 async fn supervise(
     first: Daemon,
     start: impl Fn() -> io::Result<Daemon>,
-    found: mpsc::Sender<PeerAddr>,
+    found: mpsc::Sender<ListingChange>,
 ) {
     let mut started = io::Result::Ok(first);
     for restarts in 1_u64.. {
         let reason = match &started {
-            Ok(daemon) => smalti_core::select! {
-                () = daemon.report_peers(&found) => "its search has ended".to_owned(),
-                () = daemon.flooded() => "a host sends too many records".to_owned(),
-            },
+            Ok(daemon) => daemon.report_peers(&found).await.to_owned(),
             Err(error) => error.to_string(),
         };
         // A flood can last for days.
@@ -233,40 +224,42 @@ impl Daemon {
         (peer != self.local && !found.addresses.is_empty()).then_some(found)
     }
 
-    /// Reports the discovered peers until the search ends. The daemon ends a search whose events
-    /// arrive faster than they are read.
-    async fn report_peers(&self, found: &mpsc::Sender<PeerAddr>) {
-        while let Ok(event) = self.events.recv_async().await {
-            if let ServiceEvent::ServiceResolved(service) = event
-                && let Some(peer) = self.peer_of(&service)
-            {
-                // Sending fails only if the node is shutting down.
-                let _ = found.send(peer).await;
-            }
-        }
-    }
-
-    /// Waits until the daemon holds too many records or timers.
-    async fn flooded(&self) {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            // A daemon that has failed ends its search, and a busy one is checked again.
-            if let Ok(reply) = self.daemon.get_metrics()
-                && let Ok(metrics) = reply.recv_async().await
-            {
-                let cached = metrics.iter().filter(|(key, _)| key.starts_with("cached-"));
-                let records: i64 = cached.map(|(_, count)| count).sum();
-                if records > RECORDS_MAX || metrics.get("timer") > Some(&TIMERS_MAX) {
-                    return;
+    /// Reports the changes until the daemon can discover no further peers, and returns the reason.
+    /// All peers are then unlisted, because the next daemon discovers them again.
+    async fn report_peers(&self, found: &mpsc::Sender<ListingChange>) -> &'static str {
+        // The peer of each service instance. The daemon's cache limits their number.
+        let mut listed = BTreeMap::new();
+        // Sending fails only if the node is shutting down.
+        let report = |change| found.send(change).map(drop);
+        let reason = loop {
+            let (instance, peer) = match self.events.recv_async().await {
+                Ok(ServiceEvent::ServiceResolved(service)) => {
+                    (service.get_fullname().to_owned(), self.peer_of(&service))
                 }
+                Ok(ServiceEvent::ServiceRemoved(_, instance)) => (instance, None),
+                Ok(ServiceEvent::CacheFull(_)) => break "a host sends too many records",
+                Ok(_) => continue,
+                Err(_) => break "its search has ended",
+            };
+            let id = peer.as_ref().map(|peer| peer.id);
+            if let Some(former) = listed.remove(&instance).filter(|it| Some(*it) != id) {
+                report(ListingChange::Unlisted(former)).await;
             }
+            if let Some(peer) = peer {
+                listed.insert(instance, peer.id);
+                report(ListingChange::Listed(peer)).await;
+            }
+        };
+        for peer in listed.into_values() {
+            report(ListingChange::Unlisted(peer)).await;
         }
+        reason
     }
 
     /// Waits until the thread has stopped, so that the caches of old daemons cannot accumulate.
     async fn stop(self) {
         while !matches!(self.daemon.shutdown(), Err(mdns_sd::Error::DaemonShutdown)) {
-            sleep(CHECK_INTERVAL).await;
+            sleep(STOP_INTERVAL).await;
         }
     }
 }
@@ -293,7 +286,7 @@ mod tests {
 
     fn presence(number: u8) -> Presence {
         Presence {
-            network: NetworkId::from("flooded"),
+            network: NetworkId::from("nearby"),
             peer: PeerId::from_bytes([number; 32]),
             addresses: vec![(Ipv4Addr::LOCALHOST, 9).into()],
             advertised: Vec::new(),
@@ -302,83 +295,56 @@ mod tests {
         }
     }
 
-    /// Returns an answer with 60 address records, whose host names contain `number`.
-    fn answer(number: u32) -> Vec<u8> {
-        let mut packet = vec![0, 0, 0x84, 0, 0, 0, 0, 60, 0, 0, 0, 0];
-        for index in 0..60 {
-            packet.extend(format!("\x0a{number:08}{index:02}\x05local\0").bytes());
-            // The type A, the class IN, a TTL of a day, and the address.
-            packet.extend([0, 1, 0, 1, 0, 1, 0x51, 0x80, 0, 4, 192, 0, 2, 7]);
-        }
-        packet
+    fn listed(number: u8) -> ListingChange {
+        let presence = presence(number);
+        ListingChange::Listed(PeerAddr::new(presence.peer, presence.addresses))
     }
 
-    /// Sends `count` answers to a node, and checks that it works with a new daemon afterwards.
-    async fn flood(count: u32, answer: impl Fn(u32) -> Vec<u8>) {
-        // A private port isolates the test from other mDNS daemons.
-        let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let stranger = bind();
-        let target = bind().local_addr().unwrap();
-        let (started, mut daemons) = mpsc::unbounded_channel();
-        let start = move || {
-            let daemon = Daemon::start(&presence(1), target.port())?;
-            started.send(daemon.daemon.clone()).unwrap();
-            Ok(daemon)
-        };
-        let mut node = Mdns::with_daemons(&Handle::current(), start).unwrap();
-        let first = daemons.recv().await.unwrap();
-        let send = async {
-            for number in 0..count {
-                // The reply paces the answers, so that none is lost.
-                if let Ok(reply) = first.get_metrics() {
-                    let _ = reply.recv_async().await;
-                    stranger.send_to(&answer(number), target).unwrap();
-                }
-            }
-            std::future::pending::<()>().await;
-        };
-        smalti_core::select! {
-            () = send => {},
-            _ = daemons.recv() => {},
-        }
-        assert!(first.get_metrics().is_err(), "the first daemon still runs");
-        let start = move || Daemon::start(&presence(2), target.port());
-        let mut other = Mdns::with_daemons(&Handle::current(), start).unwrap();
-        assert_eq!(node.next().await.id, presence(2).peer);
-        assert_eq!(other.next().await.id, presence(1).peer);
+    /// Returns a port that isolates a test from other mDNS daemons.
+    fn private_port() -> u16 {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        socket.local_addr().unwrap().port()
     }
 
     #[tokio::test]
     async fn a_protected_node_and_a_daemon_find_each_other() {
         let tokio = Handle::current();
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = socket.local_addr().unwrap().port();
-        drop(socket);
+        let port = private_port();
         let met = async {
             let protected = |number| Mdns::on_loopback(&tokio, &presence(number), port).unwrap();
-            let address = |number| PeerAddr::new(presence(number).peer, presence(number).addresses);
             let mut earlier = protected(1);
             let start = move || Daemon::start(&presence(2), port);
             let mut daemon = Mdns::with_daemons(&tokio, start).unwrap();
-            assert_eq!(earlier.next().await, address(2));
-            assert_eq!(daemon.next().await, address(1));
+            assert_eq!(earlier.next().await, listed(2));
+            assert_eq!(daemon.next().await, listed(1));
             drop(earlier);
             let mut later = protected(3);
-            assert_eq!(daemon.next().await, address(3));
-            while later.next().await != address(2) {}
+            assert_eq!(daemon.next().await, listed(3));
+            while later.next().await != listed(2) {}
         };
         tokio::time::timeout(TIMEOUT, met).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_daemon_with_too_many_records_is_replaced() {
-        let flooded = tokio::time::timeout(TIMEOUT, flood(100, answer));
-        flooded.await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn a_daemon_with_too_many_timers_is_replaced() {
-        let flooded = tokio::time::timeout(TIMEOUT, flood(700, |_| answer(0)));
-        flooded.await.unwrap();
+    async fn a_peer_is_listed_by_the_next_daemon_too_until_it_stops() {
+        let port = private_port();
+        let (started, mut daemons) = mpsc::unbounded_channel();
+        let start = move || {
+            let daemon = Daemon::start(&presence(1), port)?;
+            started.send(daemon.daemon.clone()).unwrap();
+            Ok(daemon)
+        };
+        let mut node = Mdns::with_daemons(&Handle::current(), start).unwrap();
+        let other = Daemon::start(&presence(2), port).unwrap();
+        let unlisted = ListingChange::Unlisted(presence(2).peer);
+        let changes = async {
+            assert_eq!(node.next().await, listed(2));
+            daemons.recv().await.unwrap().stop_browse(SERVICE).unwrap();
+            while node.next().await != unlisted {}
+            assert_eq!(node.next().await, listed(2));
+            drop(other);
+            while node.next().await != unlisted {}
+        };
+        tokio::time::timeout(TIMEOUT, changes).await.unwrap();
     }
 }

@@ -122,6 +122,9 @@ pub enum Command {
     Local(LocalChange),
     /// Joins the network through additional peers. Completes immediately, while dialling continues.
     Dial(Vec<PeerAddr>),
+    /// Reports a result of mDNS or the DHT. A peer is dialled for as long as it is listed and
+    /// absent from the catalog.
+    Listing(ListingChange),
     /// Exchanges catalogs with a peer. Completes when both nodes have each other's entries.
     SyncWith(PeerAddr),
     /// Adds and gossips an entry that was obtained out of band. It is validated like a gossiped
@@ -136,6 +139,26 @@ pub enum Command {
     ClearUnsigned,
     /// Announces this node's departure. The last output is [`Output::Left`].
     Leave,
+}
+
+/// A change of the peers that mDNS or the DHT lists. It is not authenticated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListingChange {
+    /// The peer has published or changed its record.
+    Listed(PeerAddr),
+    /// The peer's record was withdrawn or has expired.
+    Unlisted(PeerId),
+}
+
+impl ListingChange {
+    /// Returns the id of the peer.
+    #[must_use]
+    pub const fn peer(&self) -> PeerId {
+        match self {
+            Self::Listed(address) => address.id,
+            Self::Unlisted(peer) => *peer,
+        }
+    }
 }
 
 /// A change to this node's entry.

@@ -40,8 +40,8 @@ pub use entry::{
     TAGS_MAX, VerifiedEntry,
 };
 pub use io::{
-    Command, EntryRefusal, Event, Identity, Input, LocalChange, Output, RequestError, RequestId,
-    SessionId, SyncFailure,
+    Command, EntryRefusal, Event, Identity, Input, ListingChange, LocalChange, Output,
+    RequestError, RequestId, SessionId, SyncFailure,
 };
 pub use machine::Discovery;
 pub use messages::{

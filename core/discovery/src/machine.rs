@@ -558,6 +558,10 @@ impl Discovery {
                     .for_each(|peer| self.views.dial(now, peer));
                 Ok(())
             }
+            Command::Listing(change) => {
+                self.views.change_listing(now, change);
+                Ok(())
+            }
             Command::SyncWith(peer) if peer.id == self.own.id() => Err(RequestError::LocalPeer),
             Command::SyncWith(peer) => {
                 let mut ctx = context!(self, now);

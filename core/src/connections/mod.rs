@@ -10,6 +10,7 @@ mod guard;
 mod handshake;
 pub(crate) mod link;
 mod liveness;
+mod lookups;
 mod loopback;
 mod names;
 mod pool;
@@ -31,6 +32,7 @@ pub(crate) use guard::ConnectionGuard;
 pub(crate) use handshake::LocalIdentity;
 use handshake::PeerHello;
 pub(crate) use liveness::{Liveness, PeerWatch, Suspects};
+use lookups::NameLookups;
 use loopback::Loopback;
 use pool::{Acquired, ConnectionPool, DialResult, SlotKey};
 pub use refusals::RefusalReason;
@@ -80,6 +82,7 @@ struct ConnectionsShared {
     advertised: Vec<SocketAddr>,
     local: LocalIdentity,
     addresses: AddressBook,
+    lookups: NameLookups,
     liveness: Liveness,
     pool: Arc<ConnectionPool>,
     relays: Mutex<RelayUsage>,
@@ -162,6 +165,7 @@ impl Connections {
             advertised,
             local,
             addresses: AddressBook::default(),
+            lookups: NameLookups::default(),
             relays: Mutex::default(),
             protocols,
             relay_requests,

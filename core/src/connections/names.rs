@@ -8,12 +8,13 @@ use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 use smalti_base::wire::{ADDRESSES_MAX, Alpn, HostAddr};
 
+use super::lookups::LookupResult;
 use super::scope::resolve_localhost;
 use super::{Connections, LinkError};
-use crate::runtime::{Connection, DialError};
+use crate::runtime::{BoxFuture, Connection, DialError};
 
-/// The timeout of a DNS lookup.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a dial waits for a DNS lookup, before it uses the name's last answer.
+const RESOLVE_WAIT: Duration = Duration::from_secs(2);
 /// The interval at which host names are resolved again during a dial. The peer may restart at
 /// another address before the dial times out.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,6 +38,11 @@ impl Connections {
                 return Err(failure.unwrap_or(DialError::NoAddress { peer }).into());
             }
             addresses = found;
+        } else {
+            // Liveness: if another node has taken the known address, each dial can fail before its
+            // own lookup has ended.
+            let last = hosts.iter().filter_map(|it| self.0.lookups.last_result(it));
+            add(&mut addresses, last.flatten().flatten().collect());
         }
         loop {
             let dial = self.0.endpoint.dial(peer, addresses.clone(), protocol);
@@ -70,9 +76,16 @@ impl Connections {
         std::future::pending().await
     }
 
-    /// Returns all addresses of `hosts`, or none if the lookup fails.
+    /// Returns all addresses of `hosts`, however long the lookups take. A name whose lookup fails
+    /// has no addresses.
     pub(crate) async fn resolve_all(&self, hosts: &[HostAddr]) -> Vec<SocketAddr> {
-        self.look_up(hosts).await.0
+        let mut addresses = Vec::new();
+        // Safety: the last answer must not be used. The name may have gained addresses since, and
+        // the old ones alone would be a quorum for the creation of a group.
+        for lookup in self.start_lookups(hosts) {
+            addresses.extend(lookup.await.into_iter().flatten());
+        }
+        addresses
     }
 
     /// Returns the addresses at which to dial `peer`, and the last lookup error.
@@ -97,29 +110,33 @@ impl Connections {
     async fn look_up(&self, hosts: &[HostAddr]) -> (Vec<SocketAddr>, Option<DialError>) {
         let mut addresses = Vec::new();
         let mut failure = None;
-        for host in hosts {
-            if self.is_protected() {
-                addresses.extend(resolve_localhost(host).into_iter().flatten());
-                continue;
-            }
-            let resolving = self.tasks().runtime().resolve(host.clone());
-            let resolved = self.tasks().timeout(RESOLVE_TIMEOUT, "resolve", resolving);
-            let reason = match resolved.await {
-                Some(Ok(found)) if !found.is_empty() => {
-                    addresses.extend(found);
-                    continue;
+        let deadline = self.tasks().runtime().now() + RESOLVE_WAIT;
+        for (host, lookup) in hosts.iter().zip(self.start_lookups(hosts)) {
+            let result = self.tasks().timeout_at(deadline, "resolve", lookup).await;
+            let result = result.or_else(|| self.0.lookups.last_result(host));
+            match result.unwrap_or_else(|| Err("the name server has not answered yet".into())) {
+                Ok(found) => addresses.extend(found),
+                Err(reason) => {
+                    let host = host.clone();
+                    failure = Some(DialError::Unresolved { host, reason });
                 }
-                Some(Ok(_)) => "no addresses found".to_owned(),
-                Some(Err(error)) => error.to_string(),
-                None => format!("timed out after {RESOLVE_TIMEOUT:?}"),
-            };
-            tracing::debug!(%host, reason, "failed to resolve host name");
-            failure = Some(DialError::Unresolved {
-                host: host.clone(),
-                reason: reason.into(),
-            });
+            }
         }
         (addresses, failure)
+    }
+
+    /// Starts all lookups simultaneously. A protected node sends no DNS query, and finds no
+    /// address for a name other than `localhost`.
+    fn start_lookups(&self, hosts: &[HostAddr]) -> Vec<BoxFuture<'static, LookupResult>> {
+        let start = |host: &HostAddr| -> BoxFuture<'static, LookupResult> {
+            if self.is_protected() {
+                let found = resolve_localhost(host).into_iter().flatten().collect();
+                Box::pin(std::future::ready(Ok(found)))
+            } else {
+                self.0.lookups.start(self.tasks(), host)
+            }
+        };
+        hosts.iter().map(start).collect()
     }
 }
 

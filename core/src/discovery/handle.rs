@@ -675,7 +675,7 @@ impl Discovery {
 
     /// Sends `command` to the worker and waits for the result. If the future is dropped after the
     /// command was queued, the command is still executed.
-    async fn request(&self, command: Command) -> Result<(), Error> {
+    pub(super) async fn request(&self, command: Command) -> Result<(), Error> {
         let (reply, result) = oneshot::channel();
         let request = WorkerEvent::Request { command, reply };
         self.0

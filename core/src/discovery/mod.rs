@@ -44,6 +44,7 @@ mod peer_condition;
 mod peer_log;
 mod predicate;
 mod renewal;
+mod search;
 mod sessions;
 mod shared;
 pub(crate) mod ticket_store;
@@ -58,6 +59,7 @@ pub(crate) use isolation::warn_if_isolated;
 pub(crate) use peer_condition::PeerSource;
 pub use peer_condition::{MatchingPeers, PeerCondition};
 pub(crate) use predicate::{PeerPredicate, satisfies};
+pub(crate) use search::search_for_peers;
 pub use smalti_base::Error;
 pub use smalti_base::wire::{HostAddr, PeerAddr};
 pub use smalti_discovery::{

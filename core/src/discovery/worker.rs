@@ -9,11 +9,12 @@ use rand_chacha::ChaCha8Rng;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
+use smalti_base::wire::PeerAddr;
 use smalti_discovery as machine;
 use smalti_discovery::paths::Reachability;
 use smalti_discovery::{
-    BootstrapPeer, Catalog, Command, Config, Identity, Input, Message, Output, RequestError,
-    RequestId, SessionId, SyncMessage,
+    BootstrapPeer, Catalog, Command, Config, Identity, Input, ListingChange, Message, Output,
+    RequestError, RequestId, SessionId, SyncMessage,
 };
 use tokio::sync::{broadcast, mpsc};
 
@@ -267,14 +268,10 @@ impl MachineHost for DiscoveryWorker {
             }
             Event::LocalChanged => None,
             Event::Request { command, reply } => {
-                if let Command::Dial(peers) = &command {
-                    // Store the addresses now, so that a dial in progress can use them. If such a
-                    // dial exists, the state machine does not start another. Skip peers that are in
-                    // the catalog, because these unsigned addresses must not replace the addresses
-                    // in their entries.
-                    let catalog = self.catalog.borrow();
-                    let unknown = peers.iter().filter(|peer| catalog.get(&peer.id).is_none());
-                    unknown.for_each(|peer| self.connections.addresses().learn(peer));
+                match &command {
+                    Command::Dial(peers) => peers.iter().for_each(|peer| self.learn(peer)),
+                    Command::Listing(ListingChange::Listed(peer)) => self.learn(peer),
+                    _ => {}
                 }
                 self.requests += 1;
                 let request = RequestId(self.requests);
@@ -361,6 +358,15 @@ fn report_handshakes(
 }
 
 impl DiscoveryWorker {
+    /// Stores the addresses of a peer that is about to be dialled, so that a dial in progress can
+    /// use them. If such a dial exists, the state machine does not start another.
+    fn learn(&self, peer: &PeerAddr) {
+        // Unsigned addresses must not replace the addresses in the peer's entry.
+        if self.catalog.borrow().get(&peer.id).is_none() {
+            self.connections.addresses().learn(peer);
+        }
+    }
+
     /// Measures the round-trip time to `peer` on an existing connection, or on a new one if there
     /// is none.
     fn probe(&self, peer: PeerId) {

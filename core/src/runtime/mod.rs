@@ -55,6 +55,7 @@ pub use relay_paths::RelayPaths;
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::HostAddr;
 pub use smalti_consensus::storage::StorageError;
+pub use smalti_discovery::ListingChange;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
 pub use stores::{OpenStore, Stores};

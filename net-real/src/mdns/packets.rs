@@ -19,7 +19,7 @@ const CLASS_IN: u16 = 1;
 const FLAG_RESPONSE: u16 = 0x8000;
 const FLAG_AUTHORITATIVE: u16 = 0x0400;
 const HEADER_LEN: usize = 12;
-const TTL_SECONDS: u32 = 120;
+pub(super) const TTL_SECONDS: u32 = 120;
 
 /// Returns a query for all nodes.
 pub(super) fn query() -> Vec<u8> {

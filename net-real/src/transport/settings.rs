@@ -126,8 +126,8 @@ pub struct Settings {
     pub(crate) send_window: u32,
     /// The initial congestion window, in bytes.
     ///
-    /// The default is 64 KiB. This is ten packets of the maximum size, as RFC 9002, section 7.2
-    /// recommends, so MTU probes do not fill the window.
+    /// The default is 64 KiB, so that MTU probes do not fill the window. This exceeds the 14,720
+    /// bytes that RFC 9002, section 7.2 recommends as the limit at Ethernet's MTU.
     pub(crate) initial_window: u32,
     /// The requested size of the socket's send and receive buffers, in bytes each. The operating
     /// system may grant less.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use smalti_base::id::PeerId;
 use smalti_core::discovery::PeerAddr;
-use smalti_core::runtime::{BoxFuture, LocalDiscovery, Presence};
+use smalti_core::runtime::{BoxFuture, ListingChange, LocalDiscovery, Presence};
 
 use super::state::{BootId, Run};
 use super::waiting::sleep;
@@ -31,8 +32,13 @@ pub(super) struct SimLocalDiscovery {
     run: Run,
     boot: BootId,
     since: SimTime,
-    /// The boot in which each host was last discovered.
-    seen: BTreeMap<NodeIndex, u32>,
+    seen: BTreeMap<NodeIndex, SeenHost>,
+}
+
+/// A host that is listed.
+struct SeenHost {
+    boot: BootId,
+    peer: PeerId,
 }
 
 impl SimLocalDiscovery {
@@ -63,7 +69,7 @@ impl SimLocalDiscovery {
         let network = state.announcements.get(&self.boot.node)?.presence.network;
         let (node, announcement) = state.announcements.iter().find(|(node, announcement)| {
             let is_new = **node != self.boot.node
-                && self.seen.get(node) != Some(&announcement.boot.boot)
+                && !self.seen.contains_key(node)
                 && announcement.presence.network == network
                 && state.is_live(announcement.boot)
                 && !state.faults.is_partitioned(**node, self.boot.node);
@@ -83,19 +89,36 @@ impl SimLocalDiscovery {
             announcement.presence.addresses.clone(),
         );
         let node = *node;
-        let boot = announcement.boot.boot;
+        let boot = announcement.boot;
         drop(state);
-        self.seen.insert(node, boot);
+        let peer = found.id;
+        self.seen.insert(node, SeenHost { boot, peer });
         Some(found)
+    }
+
+    /// Removes a host whose announcement has ended, and returns its id.
+    fn unlist(&mut self) -> Option<PeerId> {
+        let state = self.run.lock();
+        let (node, _) = self.seen.iter().find(|(node, seen)| {
+            let announcement = state.announcements.get(node);
+            announcement.is_none_or(|it| it.boot != seen.boot || it.presence.peer != seen.peer)
+                || !state.is_live(seen.boot)
+        })?;
+        let node = *node;
+        drop(state);
+        self.seen.remove(&node).map(|seen| seen.peer)
     }
 }
 
 impl LocalDiscovery for SimLocalDiscovery {
-    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+    fn next(&mut self) -> BoxFuture<'_, ListingChange> {
         Box::pin(async {
             loop {
+                if let Some(peer) = self.unlist() {
+                    return ListingChange::Unlisted(peer);
+                }
                 if let Some(found) = self.discover() {
-                    return found;
+                    return ListingChange::Listed(found);
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -111,7 +134,7 @@ impl LocalDiscovery for SimLocalDiscovery {
 pub(super) struct NoDiscovery;
 
 impl LocalDiscovery for NoDiscovery {
-    fn next(&mut self) -> BoxFuture<'_, PeerAddr> {
+    fn next(&mut self) -> BoxFuture<'_, ListingChange> {
         Box::pin(std::future::pending())
     }
 

@@ -21,9 +21,10 @@ use smalti_base::wire::PeerAddr;
 use super::super::catalog::Record;
 use super::super::config::Config;
 use super::super::context::Context;
-use super::super::io::Output;
+use super::super::io::{ListingChange, Output};
 use super::super::messages::{Message, Priority, SHUFFLE_MAX, WALK_MAX};
 use super::super::uptime::is_older;
+use super::listed::ListedPeers;
 use super::seeds::Seeds;
 
 /// The maximum size of the active view.
@@ -63,6 +64,7 @@ pub(in super::super) struct Views {
     /// active are skipped.
     deadlines: VecDeque<(Instant, PeerId)>,
     seeds: Seeds,
+    listed: ListedPeers,
     repair_at: Instant,
     /// The previous delay between repairs, or zero if the backoff was reset.
     repair_backoff: Duration,
@@ -104,6 +106,7 @@ impl Views {
     pub(in super::super) fn new(now: Instant, local: PeerAddr, config: &Config) -> Self {
         Self {
             seeds: Seeds::new(now, &local.id, config),
+            listed: ListedPeers::new(),
             local,
             links: BTreeMap::new(),
             active: Vec::new(),
@@ -159,6 +162,13 @@ impl Views {
     pub(in super::super) fn dial(&mut self, now: Instant, address: PeerAddr) {
         if address.id != self.local.id {
             self.seeds.dial(now, address);
+        }
+    }
+
+    /// Records a change of the peers that mDNS or the DHT lists.
+    pub(in super::super) fn change_listing(&mut self, now: Instant, change: ListingChange) {
+        if change.peer() != self.local.id {
+            self.listed.change(now, change);
         }
     }
 
@@ -454,6 +464,7 @@ impl Views {
             .map_or(Instant::FAR_FUTURE, |(at, _)| *at);
         (link, "link")
             .min(self.seeds.deadline())
+            .min(self.listed.deadline())
             .min((self.repair_at, "repair"))
             .min((self.older_check_at, "older neighbour"))
             .min((self.shuffle_at, "shuffle"))
@@ -484,6 +495,9 @@ impl Views {
             })
         };
         for address in self.seeds.due_seeds(ctx, is_linked) {
+            self.connect(ctx, address, Priority::Join);
+        }
+        for address in self.listed.due(ctx, |peer| self.links.contains_key(peer)) {
             self.connect(ctx, address, Priority::Join);
         }
         if let Some(address) = self.seeds.due_lost(ctx) {
@@ -748,6 +762,7 @@ impl Views {
             "the node has a link to itself"
         );
         self.seeds.check_invariants();
+        self.listed.check_invariants();
     }
 }
 

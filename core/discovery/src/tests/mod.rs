@@ -4,6 +4,7 @@ mod clocks;
 mod cluster;
 mod harness;
 mod laws;
+mod listed;
 mod regressions;
 mod seeds;
 mod single;

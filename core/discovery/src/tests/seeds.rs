@@ -127,7 +127,7 @@ fn joining_node_syncs_with_a_bootstrap_peer_in_every_notation() {
 }
 
 /// Advances time while all dials fail, and returns the times at which peer `index` was dialled.
-fn dials(single: &mut SingleNode, index: u64, seconds: u64) -> Vec<Instant> {
+pub(super) fn dials(single: &mut SingleNode, index: u64, seconds: u64) -> Vec<Instant> {
     let mut dials = Vec::new();
     for _ in 0..seconds * 10 {
         for (at, output) in single.advance(Duration::from_millis(100)) {

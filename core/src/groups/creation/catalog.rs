@@ -2,7 +2,7 @@
 //!
 //! A node that searches with mDNS or the DHT gives itself no seat until the search has ended, so
 //! that nodes which start together choose the same seats. The search lasts twice the time that two
-//! nodes need to discover each other.
+//! nodes need to discover each other, and begins after the DHT's bootstrap.
 
 use bytes::Bytes;
 use smalti_base::wire::PeerAddr;
@@ -10,7 +10,7 @@ use smalti_consensus::creation::{CatalogNode, Input};
 use smalti_discovery::{Catalog, LocalChange, PeerEntry};
 
 use super::Creation;
-use crate::discovery::Discovery;
+use crate::discovery::{Discovery, search_for_peers};
 use crate::runtime::LocalDiscovery;
 use crate::task::Tasks;
 
@@ -43,19 +43,11 @@ pub(super) fn start(
     local_discovery: Option<Box<dyn LocalDiscovery>>,
     creation: &Creation,
 ) {
-    if let Some(mut local_discovery) = local_discovery {
-        let search = 2 * local_discovery.discovery_delay();
-        let discovery = discovery.clone();
+    if let Some(local_discovery) = local_discovery {
+        let search = search_for_peers(tasks, discovery, local_discovery);
         let searcher = creation.clone();
-        let runtime = tasks.runtime().clone();
-        tasks.spawn("search for nodes", async move {
-            loop {
-                dial_if_unknown(&discovery, local_discovery.next().await).await;
-            }
-        });
         tasks.spawn("end the search for nodes", async move {
-            let end = runtime.now() + search;
-            runtime.sleep_until(end, "search for nodes").await;
+            search.await;
             searcher.input(Input::Searched);
         });
     } else {

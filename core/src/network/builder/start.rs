@@ -270,6 +270,7 @@ impl NetworkBuilder {
 
     /// Validates the settings and returns the discovery configuration.
     fn validate(&self) -> Result<Config, Error> {
+        self.config.validate()?;
         let config = self
             .discovery
             .clone()
@@ -443,7 +444,7 @@ fn search(
             )
         })?;
         all = Some(match all {
-            Some(others) => Box::new(MergedDiscovery(others, directory)),
+            Some(others) => Box::new(MergedDiscovery::new(others, directory)),
             None => directory,
         });
     }

@@ -13,6 +13,7 @@ mod made_up_peers;
 mod mixed_versions;
 mod overloaded_calls;
 mod scripted_peer;
+mod slow_discovery;
 mod slow_peers;
 mod stream_history;
 mod stream_losses;
