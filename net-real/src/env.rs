@@ -38,19 +38,29 @@
 //!
 //! # Guarantees
 //!
-//! An invalid variable is an error and never falls back to a default, and so is an empty one other
-//! than `SMALTI_ZONE`. Error messages never contain a secret.
+//! An invalid variable is an error and never falls back to a default. The error names the variable,
+//! and never contains a secret. A value is invalid in these cases, which also apply to the options
+//! of the CLI and to a `Config`:
+//!
+//! - It is empty, except for `SMALTI_ZONE`, or it is not UTF-8.
+//! - It begins with a quote or with `~`, or begins or ends with a space.
+//! - It contains a control character, an invisible character or a ` #` comment.
+//! - It contains `${..}` or `$(..)`, or has a path component `$NAME` or `%NAME%`.
+//!
+//! Whitespace around the items of a list is ignored, and so is the final line ending of a network
+//! secret or an accepted secret. The one line of a secret file may contain any character.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Read as _;
-use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
 use smalti_base::error::{Error, invalid_input};
+use smalti_base::setting;
+use smalti_base::text::quote;
 use smalti_core::discovery::{self, BootstrapPeer};
 use smalti_core::{NetworkBuilder, SecretKey};
 
@@ -122,7 +132,8 @@ impl FromEnv for NetworkBuilder {
 /// Parses an item of a list that is separated by commas, and ignores the spaces around it.
 ///
 /// # Errors
-/// Fails if the item is empty or contains a space, which suggests another separator.
+/// Fails if the item is [invalid](self#guarantees), or if it contains a space, which suggests
+/// another separator.
 ///
 /// # Examples
 /// ```
@@ -130,37 +141,46 @@ impl FromEnv for NetworkBuilder {
 /// assert!(smalti::env::list_item("edge eu").is_err());
 /// ```
 pub fn list_item(text: &str) -> Result<String, Error> {
-    match text.split_whitespace().collect::<Vec<_>>()[..] {
-        [item] => Ok(item.to_owned()),
-        _ => Err(invalid_input(format!(
-            "'{text}' is not one item; separate the items with single commas"
-        ))),
+    let item = setting::check(text.trim())?;
+    if item.contains(char::is_whitespace) {
+        return Err(invalid_input(format!(
+            "{} is not one item; separate the items with single commas",
+            quote(item)
+        )));
     }
+    Ok(item.to_owned())
+}
+
+/// Parses bootstrap peers that are separated by whitespace.
+#[doc(hidden)]
+pub fn bootstrap_peers(text: &str) -> Result<Vec<BootstrapPeer>, Error> {
+    let list = Vec::from_iter(text.split_whitespace()).join(" ");
+    let peers = setting::check(&list)?.split(' ');
+    peers.map(|peer| setting::check(peer)?.parse()).collect()
 }
 
 struct Variables(BTreeMap<OsString, OsString>);
 
 impl Variables {
     fn builder(&self) -> Result<NetworkBuilder, Error> {
+        self.0
+            .keys()
+            .try_for_each(|name| setting::check_variable_name(name))?;
         // `SMALTI_SECRET` is an obsolete name. Reject it, because ignoring it would start the node
         // without the secret that the user has set.
-        if self.text("SMALTI_SECRET")?.is_some() {
+        if self.value("SMALTI_SECRET").is_some() {
             let reason = "not supported; use SMALTI_NETWORK_SECRET or SMALTI_NODE_KEY";
             return Err(invalid("SMALTI_SECRET", reason));
         }
         let missing = || invalid("SMALTI_NETWORK", "not set; set it to the network's name");
         let network = self.text("SMALTI_NETWORK")?.ok_or_else(missing)?;
-        let peers = self
-            .text("SMALTI_BOOTSTRAP")?
-            .unwrap_or_default()
-            .split_whitespace();
-        let peers: Result<Vec<BootstrapPeer>, _> = peers.map(str::parse).collect();
-        let peers = peers.map_err(|error| invalid("SMALTI_BOOTSTRAP", error))?;
-        let tags: Vec<String> = self.list("SMALTI_TAG")?;
+        let peers = self.read("SMALTI_BOOTSTRAP", bootstrap_peers)?;
+        let tags = self.list("SMALTI_TAG", list_item)?;
+        let advertised = self.list("SMALTI_ADVERTISE", |it| setting::address(it.trim()))?;
         let mut builder = NetworkBuilder::new(network)
-            .with_addresses(self.parse::<SocketAddr>("SMALTI_LISTEN")?)
-            .with_advertised_addresses(self.list::<SocketAddr>("SMALTI_ADVERTISE")?)
-            .with_bootstrap(peers)
+            .with_addresses(self.read("SMALTI_LISTEN", setting::address)?)
+            .with_advertised_addresses(advertised)
+            .with_bootstrap(peers.unwrap_or_default())
             .with_discovery(
                 discovery::Config::builder().with_tags(tags.iter().map(String::as_str)),
             );
@@ -168,20 +188,18 @@ impl Variables {
             builder = builder.with_name(name);
         }
         // Kubernetes sets an empty value if the pod has no zone label.
-        let has_zone = self
-            .0
-            .get(&OsString::from("SMALTI_ZONE"))
-            .is_some_and(|it| !it.is_empty());
+        let has_zone = self.value("SMALTI_ZONE").is_some_and(|it| !it.is_empty());
         if has_zone && let Some(zone) = self.text("SMALTI_ZONE")? {
             builder = builder.with_zone(zone);
         }
-        if let Some(secret) = self.secret("SMALTI_NETWORK_SECRET")? {
+        if let Some(secret) = self.secret("SMALTI_NETWORK_SECRET", network_secret)? {
             builder = builder.with_network_secret(secret);
         }
-        if let Some(secret) = self.secret("SMALTI_ACCEPTED_SECRET")? {
+        if let Some(secret) = self.secret("SMALTI_ACCEPTED_SECRET", network_secret)? {
             builder = builder.with_accepted_secret(secret);
         }
-        if let Some(key) = self.secret("SMALTI_NODE_KEY")? {
+        // Safety: 0.1.0 hashed this variable's line ending, so removing it would change the id.
+        if let Some(key) = self.secret("SMALTI_NODE_KEY", setting::check)? {
             builder = builder.with_secret_key(derive_key(&key));
         }
         if let Some(directory) = self.text("SMALTI_DATA_DIR")? {
@@ -193,7 +211,7 @@ impl Variables {
         if let Some(nodes) = self.parse("SMALTI_BOOTSTRAP_EXPECT")? {
             builder = builder.with_bootstrap_expect(nodes);
         }
-        if let Some(address) = self.parse("SMALTI_PROMETHEUS_ADDR")? {
+        if let Some(address) = self.read("SMALTI_PROMETHEUS_ADDR", setting::address)? {
             builder = builder.with_prometheus_addr(address);
         }
         for (name, enable) in [
@@ -215,20 +233,22 @@ impl Variables {
         Ok(builder)
     }
 
+    fn value(&self, name: &str) -> Option<&OsStr> {
+        self.0.get(OsStr::new(name)).map(OsString::as_os_str)
+    }
+
+    /// Passes a variable to `parse`, which must apply the rule for settings.
+    fn read<'a, T>(
+        &'a self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        let value = self.value(name).map(|it| parse(setting::utf8(it)?));
+        value.transpose().map_err(|error| invalid(name, error))
+    }
+
     fn text(&self, name: &str) -> Result<Option<&str>, Error> {
-        match self
-            .0
-            .get(&OsString::from(name))
-            .map(|value| value.to_str())
-        {
-            None => Ok(None),
-            Some(None) => Err(invalid(name, "not valid UTF-8")),
-            // An unset variable in a script or a manifest expands to an empty string.
-            Some(Some(text)) if text.trim().is_empty() => {
-                Err(invalid(name, "empty; set a value or remove the variable"))
-            }
-            Some(text) => Ok(text),
-        }
+        self.read(name, setting::check)
     }
 
     fn parse<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>, Error> {
@@ -237,18 +257,18 @@ impl Variables {
     }
 
     /// Parses a list that is separated by commas.
-    fn list<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Vec<T>, Error> {
-        let parse = |item| {
-            let item = list_item(item).map_err(|error| invalid(name, error))?;
-            item.parse().map_err(|error| invalid(name, error))
-        };
-        let items = self.text(name)?.into_iter().flat_map(|it| it.split(','));
-        items.map(parse).collect()
+    fn list<T>(&self, name: &str, parse: fn(&str) -> Result<T, Error>) -> Result<Vec<T>, Error> {
+        let items = self.read(name, |text| text.split(',').map(parse).collect())?;
+        Ok(items.unwrap_or_default())
     }
 
-    fn secret(&self, name: &str) -> Result<Option<String>, Error> {
+    fn secret(
+        &self,
+        name: &str,
+        check: fn(&str) -> Result<&str, Error>,
+    ) -> Result<Option<String>, Error> {
         let file = format!("{name}_FILE");
-        match (self.text(name)?, self.text(&file)?) {
+        match (self.read(name, check)?, self.text(&file)?) {
             (secret, None) => Ok(secret.map(str::to_owned)),
             (None, Some(path)) => read_secret_file(path)
                 .map(Some)
@@ -259,6 +279,10 @@ impl Variables {
             )),
         }
     }
+}
+
+fn network_secret(text: &str) -> Result<&str, Error> {
+    setting::check(setting::without_line_ending(text))
 }
 
 /// Reads a secret from the file at `path`, ignoring trailing newlines.
@@ -279,7 +303,7 @@ pub fn read_secret_file(path: &str) -> Result<String, String> {
     if text.starts_with('\u{feff}') {
         return Err(invalid("begins with a byte order mark"));
     }
-    let secret = text.trim_end_matches(['\r', '\n']);
+    let secret = setting::without_line_ending(text);
     if secret.trim().is_empty() {
         return Err(invalid("is empty"));
     }

@@ -12,6 +12,7 @@ mod machine;
 mod mutants;
 pub mod rtt;
 mod setters;
+pub mod setting;
 pub mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::Error;
 use smalti_base::error::invalid_input;
 use smalti_base::id::{Digest, PeerId};
+use smalti_base::text::quote;
 use smalti_base::wire::{HostAddr, PeerAddr, parse_addresses};
 
 /// A peer through which a node joins the network.
@@ -86,8 +87,9 @@ impl BootstrapPeer {
 
 fn several_peers(text: impl fmt::Display) -> Error {
     invalid_input(format!(
-        "'{text}' is not one bootstrap peer; separate peers with spaces, because a comma separates \
-         only the addresses of one id, as in ID@A,B"
+        "{} is not one bootstrap peer; separate peers with spaces, because a comma separates only \
+         the addresses of one id, as in ID@A,B",
+        quote(&text.to_string())
     ))
 }
 
@@ -159,7 +161,7 @@ impl TryFrom<String> for BootstrapPeer {
     type Error = Error;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
+        smalti_base::setting::check(text.trim())?.parse()
     }
 }
 

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::Tag;
+use smalti_base::setting;
 use smalti_base::wire::PeerAddr;
 
 use super::bootstrap_peer::BootstrapPeer;
@@ -92,7 +94,12 @@ pub struct Config {
 
 fn tags_by_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Tag>, D::Error> {
     let names = Vec::<String>::deserialize(deserializer)?;
-    Ok(names.into_iter().map(Tag::from).collect())
+    let tag = |name: &String| {
+        setting::check(name)
+            .map(Tag::from)
+            .map_err(D::Error::custom)
+    };
+    names.iter().map(tag).collect()
 }
 
 impl Default for Config {

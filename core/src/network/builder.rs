@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use smalti_base::Error;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
+use smalti_base::setting::without_line_ending;
 use smalti_base::time::Duration;
 use smalti_base::wire::WireVersion;
 use smalti_consensus::bonds;
@@ -228,7 +229,7 @@ impl NetworkBuilder {
     /// By default there is no secret, and a node of a named network is
     /// [protected](Self::with_open_network): it stays on its machine.
     pub fn with_network_secret(mut self, secret: impl Into<String>) -> Self {
-        self.network_secret = Some(secrets::without_line_ending(&secret.into()));
+        self.network_secret = Some(without_line_ending(&secret.into()).to_owned());
         self
     }
 
@@ -250,7 +251,7 @@ impl NetworkBuilder {
     /// ```
     pub fn with_accepted_secret(mut self, secret: impl Into<String>) -> Self {
         self.accepted_secrets
-            .push(secrets::without_line_ending(&secret.into()));
+            .push(without_line_ending(&secret.into()).to_owned());
         self
     }
 
@@ -395,9 +396,14 @@ impl NetworkBuilder {
     /// node's listen port with the public IP address that DHT nodes observe.
     ///
     /// Discovery through the DHT takes several seconds, so a node without bootstrap peers searches
-    /// for 16 s before it creates a group. The node participates in the DHT using a dedicated UDP
-    /// socket, on port 6881 if that port is free. A record remains in the DHT for up to two hours
-    /// after its node has stopped.
+    /// for 16 s before it creates a group. That time begins when the DHT first responds, or after
+    /// 60 s without a response. A record remains in the DHT for up to two hours after its node has
+    /// stopped.
+    ///
+    /// The node participates in the DHT using a dedicated UDP socket, on port 6881 if that port is
+    /// free. That socket listens on all IPv4 interfaces, regardless of
+    /// [`with_addresses`](Self::with_addresses). If it is reachable from the internet, the node
+    /// also answers queries and stores the records of other DHT users after 15 minutes.
     pub const fn with_dht(mut self) -> Self {
         self.uses_dht = true;
         self

@@ -1,12 +1,14 @@
 //! The settings of a node as data.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use serde::Deserialize;
+use smalti_base::error::{Error, context};
 use smalti_base::id::PeerId;
+use smalti_base::setting;
 use smalti_base::time::Duration;
 
 use crate::groups::{BondsConfig, ConsensusConfig};
@@ -17,7 +19,11 @@ use crate::relays::RelayMode;
 /// Pass it to [`NetworkBuilder::with_config`](super::NetworkBuilder::with_config). Every field is
 /// optional, and unknown fields are rejected. Durations are strings such as `"500ms"` or `"1m
 /// 30s"`. `Debug` hides the secrets, and the type does not implement `Serialize`, which would
-/// reveal them.
+/// reveal them. Some formats, such as TOML, add the whole line of the file to an error.
+///
+/// Values follow the rule of the environment variables, so that stray quotes or a `~` cannot
+/// select another directory or key. An invalid value fails the deserialization or
+/// [`build`](super::NetworkBuilder::build), with an error that names the field.
 ///
 /// # Examples
 /// ```
@@ -30,8 +36,7 @@ use crate::relays::RelayMode;
 /// let builder = smalti::Network::builder("shop").with_config(config);
 /// # Ok::<(), serde_json::Error>(())
 /// ```
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Config {
     /// The node's name in logs and tools.
@@ -70,7 +75,6 @@ pub struct Config {
     pub cache_bytes: Option<u64>,
     /// How long bootstrap peers without stored state wait for existing members.
     /// See [`with_bootstrap_wait`](super::NetworkBuilder::with_bootstrap_wait).
-    #[serde(with = "smalti_base::duration_text::option")]
     pub bootstrap_wait: Option<Duration>,
     /// The minimum number of bootstrap peers that must agree to create a group.
     /// See [`with_bootstrap_expect`](super::NetworkBuilder::with_bootstrap_expect).
@@ -100,10 +104,43 @@ pub struct Config {
     pub consensus: ConsensusConfig,
 }
 
+impl Config {
+    /// Applies the rule for settings to the fields that accept any text. A format's own error could
+    /// quote the line of a secret, and an application can assign the fields, so the deserialization
+    /// does not check them.
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        let directory = self.data_dir.iter().map(|it| ("data_dir", it.as_os_str()));
+        let texts = [
+            ("name", self.name.as_deref()),
+            ("zone", self.zone.as_deref().filter(|it| !it.is_empty())),
+            ("node_key", self.node_key.as_ref().map(Secret::text)),
+            (
+                "network_secret",
+                self.network_secret.as_ref().map(Secret::text),
+            ),
+        ];
+        let accepted = self.accepted_secrets.iter();
+        let accepted = accepted.map(|it| ("accepted_secrets", Some(it.text())));
+        let texts = texts.into_iter().chain(accepted);
+        let texts = texts.filter_map(|(field, text)| Some((field, OsStr::new(text?))));
+        for (field, value) in texts.chain(directory) {
+            setting::utf8(value)
+                .and_then(setting::check)
+                .map_err(|error| context(format_args!("invalid setting `{field}`"), error))?;
+        }
+        Ok(())
+    }
+}
+
 /// A secret string in a [`Config`], which `Debug` does not show.
-#[derive(Clone, Deserialize)]
-#[serde(transparent)]
+#[derive(Clone)]
 pub struct Secret(pub(super) String);
+
+impl Secret {
+    pub(super) fn text(&self) -> &str {
+        setting::without_line_ending(&self.0)
+    }
+}
 
 impl From<String> for Secret {
     fn from(secret: String) -> Self {

@@ -37,6 +37,8 @@
 pub(crate) mod backend;
 mod builder;
 mod config;
+mod config_section;
+mod config_serde;
 mod default_ports;
 mod drop_wait;
 mod handle;

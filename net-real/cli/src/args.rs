@@ -8,16 +8,21 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use smalti::SecretKey;
 use smalti::discovery::BootstrapPeer;
-use smalti::env::list_item;
+use smalti::env::{bootstrap_peers, list_item};
 use smalti::groups::Cursor;
+use smalti_base::setting::address;
 
 use crate::data::element::RangeArguments;
 use crate::data::write::WriteArguments;
 use crate::data::{CollectionArguments, GetArguments, TapArguments};
+use crate::derive::DerivedSetting;
 use crate::group::{Action, CredentialArguments, WriteKeyArguments};
 use crate::log::LogCommand;
 use crate::ticket::TicketArguments;
 use crate::{dashboard, secret};
+
+/// The peers in one value of `--bootstrap`.
+type BootstrapValue = Vec<BootstrapPeer>;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -84,7 +89,7 @@ impl Arguments {
             Command::Group { command } => (1, command.arguments().observer.common.logging),
             Command::Log { command } => (1, command.observer().common.logging),
             Command::Ticket(ticket) => (1, ticket.logging),
-            Command::Options | Command::Completions { .. } => (
+            Command::Derive { .. } | Command::Options | Command::Completions { .. } => (
                 0,
                 LoggingFlags {
                     verbose: 0,
@@ -118,6 +123,16 @@ pub(crate) enum Command {
     ///
     /// Example: (umask 077; smalti secret > network.secret)
     Secret(LoggingFlags),
+    /// Print a network name or a key as 64 hexadecimal digits
+    ///
+    /// The digits have the same effect as the exact text on standard input, including any line
+    /// ending. Use them for a text that an option rejects, such as one with quotes.
+    ///
+    /// Example: printf %s "$SMALTI_NETWORK" | smalti derive network
+    Derive {
+        /// The kind of the text
+        setting: DerivedSetting,
+    },
     /// Show the peers, streams, groups and problems of a network
     ///
     /// TOLERATES is the number of further voters that a group can lose. Lease holders are shown
@@ -149,9 +164,10 @@ pub(crate) enum Command {
     Watch(CollectionArguments),
     /// Set a key of a map, an item of a set, or a cell
     ///
-    /// Keys and values are JSON, or plain strings. A member rejects the write unless its types can
-    /// decode them. The command requires the credentials of `smalti get`, and the write key if the
-    /// collection has one. It prints the version of the collection after the write.
+    /// Keys and values are JSON as `smalti get` prints it, plain strings, or - for standard input.
+    /// A member rejects the write unless its types can decode them. The command requires the
+    /// credentials of `smalti get`, and the write key if the collection has one. It prints the
+    /// version of the collection after the write.
     ///
     /// Example: smalti put map:prices bread 310 -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
@@ -227,7 +243,7 @@ pub(crate) enum Command {
         #[arg(value_name = "LOG")]
         name: String,
 
-        /// The message as JSON; any other text is a string
+        /// The message as JSON or as a plain string, or - for standard input
         message: String,
 
         /// Order the message after the earlier ones with this key in consumer groups
@@ -536,7 +552,7 @@ pub(crate) struct CommonArguments {
     ///
     /// Other users of this machine can read the command line, so prefer --network-secret-file.
     #[arg(long, env = "SMALTI_NETWORK_SECRET", hide_env_values = true)]
-    #[arg(value_name = "SECRET", value_parser = secret::parse)]
+    #[arg(value_name = "SECRET")]
     network_secret: Option<String>,
 
     /// Read the network secret from a file
@@ -552,7 +568,7 @@ pub(crate) struct CommonArguments {
     ///
     /// Other users of this machine can read the command line, so prefer --accepted-secret-file.
     #[arg(long, env = "SMALTI_ACCEPTED_SECRET", hide_env_values = true)]
-    #[arg(value_name = "SECRET", value_parser = secret::parse)]
+    #[arg(value_name = "SECRET")]
     accepted_secret: Option<String>,
 
     /// Read the accepted secret from a file
@@ -568,7 +584,7 @@ pub(crate) struct CommonArguments {
     ///
     /// For a named network without a secret, `smalti node` listens only on loopback, unless it has
     /// --open-network.
-    #[arg(long, short, value_name = "IP:PORT")]
+    #[arg(long, short, value_name = "IP:PORT", value_parser = address)]
     pub(crate) listen: Option<SocketAddr>,
 
     /// Discover peers using the Mainline DHT
@@ -636,7 +652,7 @@ pub(crate) struct NodeArguments {
         env = "SMALTI_ADVERTISE",
         value_name = "IP:PORT",
         value_delimiter = ',',
-        value_parser = |text: &str| text.trim().parse::<SocketAddr>()
+        value_parser = |text: &str| address(text.trim())
     )]
     pub(crate) advertise: Vec<SocketAddr>,
 
@@ -664,9 +680,9 @@ pub(crate) struct NodeArguments {
         short,
         env = "SMALTI_BOOTSTRAP",
         value_name = "ID@IP:PORT",
-        value_delimiter = ' '
+        value_parser = bootstrap_peers
     )]
-    pub(crate) bootstrap: Vec<BootstrapPeer>,
+    pub(crate) bootstrap: Vec<BootstrapValue>,
 
     /// Wait this long for members to reconnect at a cold start
     ///
@@ -691,6 +707,7 @@ pub(crate) struct NodeArguments {
 
     /// Serve /metrics, /livez and /readyz at this address
     #[arg(long, env = "SMALTI_PROMETHEUS_ADDR", value_name = "IP:PORT")]
+    #[arg(value_parser = address)]
     pub(crate) prometheus_addr: Option<SocketAddr>,
 
     /// Tag the node; repeat the option, or separate tags with commas
@@ -724,7 +741,7 @@ pub(crate) struct NodeKey {
     ///
     /// Other users of this machine can read the command line, so prefer --node-key-file.
     #[arg(long, env = "SMALTI_NODE_KEY", hide_env_values = true)]
-    #[arg(value_name = "KEY", value_parser = secret::parse)]
+    #[arg(value_name = "KEY")]
     node_key: Option<String>,
 
     /// Read the node key from a file
@@ -765,7 +782,8 @@ pub(crate) struct DashboardArguments {
         long,
         env = "SMALTI_HTTP",
         value_name = "IP:PORT",
-        default_value = "127.0.0.1:8090"
+        default_value = "127.0.0.1:8090",
+        value_parser = address
     )]
     pub(crate) http: SocketAddr,
 
@@ -774,7 +792,7 @@ pub(crate) struct DashboardArguments {
     /// To prevent DNS rebinding, the dashboard rejects a request unless its Host header is an IP
     /// address, localhost or an allowed name. Repeat the option, or separate names with commas.
     #[arg(long, env = "SMALTI_ALLOWED_HOST", value_name = "HOST")]
-    #[arg(value_delimiter = ',', value_parser = dashboard::parse_host)]
+    #[arg(value_delimiter = ',', value_parser = |text: &str| dashboard::parse_host(text.trim()))]
     pub(crate) allowed_host: Vec<String>,
 }
 
@@ -794,10 +812,10 @@ pub(crate) struct ObserverArguments {
         short,
         env = "SMALTI_BOOTSTRAP",
         value_name = "ID@IP:PORT",
-        value_delimiter = ' ',
+        value_parser = bootstrap_peers,
         required_unless_present = "dht"
     )]
-    pub(crate) bootstrap: Vec<BootstrapPeer>,
+    pub(crate) bootstrap: Vec<BootstrapValue>,
 
     /// Show this name instead of the tag or stream id derived from it
     ///

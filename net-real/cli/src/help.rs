@@ -1,9 +1,11 @@
 //! Moves the options that most commands share from the help of each command to `smalti options`.
 
+use clap::error::ErrorKind;
 use clap::{Args, Command, CommandFactory, FromArgMatches};
 
 use crate::args::{Arguments, ObserverArguments};
 use crate::group::{CredentialArguments, WriteKeyArguments};
+use crate::{settings, usage};
 
 const REFERENCE: &str = "\
 Select the network with -n NAME and -b PEER. `smalti options` describes these and the other
@@ -11,15 +13,21 @@ options for connections and credentials.";
 
 /// Parses the command line. Exits the process after a usage error or a request for help.
 pub(crate) fn parse_arguments() -> Arguments {
-    let matches = command().get_matches();
-    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    if let Err(error) = settings::check(Arguments::command()) {
+        clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n")).exit();
+    }
+    let matches = command().try_get_matches();
+    let arguments = matches.and_then(|matches| Arguments::from_arg_matches(&matches));
+    arguments.unwrap_or_else(|error| usage::without_input(error).exit())
 }
 
 /// Returns the help of the shared options.
 pub(crate) fn shared_options() -> String {
     let template = "These options apply to the commands that inspect, read or change a network. \
                     Each command\naccepts the credentials that it can need.\n\n{all-args}";
-    let mut help = shared().help_template(template).disable_help_flag(true);
+    let mut help = usage::hide_variables(shared())
+        .help_template(template)
+        .disable_help_flag(true);
     help.render_long_help().to_string()
 }
 
@@ -29,7 +37,7 @@ fn shared() -> Command {
 }
 
 fn command() -> Command {
-    hide_shared(Arguments::command(), &shared())
+    usage::hide_variables(hide_shared(Arguments::command(), &shared()))
 }
 
 fn hide_shared(command: Command, shared: &Command) -> Command {

@@ -11,7 +11,7 @@ use crate::{Failure, print};
 
 pub(crate) async fn run(arguments: NodeArguments) -> Result<(), Failure> {
     let config = Config::builder()
-        .with_bootstrap(arguments.bootstrap)
+        .with_bootstrap(arguments.bootstrap.concat())
         .with_tags(arguments.tag);
     let mut builder = configure(&arguments.common)
         .with_advertised_addresses(arguments.advertise)

@@ -92,7 +92,7 @@ async fn a_node_starts_from_variables() {
     // same secret.
     let address = first.local().addr().addresses[0].to_string();
     let second = start(&[
-        ("SMALTI_NETWORK_SECRET", &secret),
+        ("SMALTI_NETWORK_SECRET", &format!("{secret}\r\n")),
         ("SMALTI_BOOTSTRAP", &address),
         // Kubernetes sets an empty value if the pod has no zone label.
         ("SMALTI_ZONE", ""),

@@ -5,12 +5,14 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::error::{Error, invalid_input};
-use crate::text::escape;
+use crate::text::quote;
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
 const NAME_LEN_MAX: usize = 253;
 
 /// A host name and a port, written as `HOST:PORT`. The name is resolved again for each dial.
+///
+/// A name may end with a dot, which makes the resolver skip its search list.
 ///
 /// # Examples
 /// ```
@@ -50,15 +52,11 @@ impl FromStr for HostAddr {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || {
-            invalid_input(format!(
-                "'{}' is neither IP:PORT nor HOST:PORT",
-                escape(text)
-            ))
-        };
+        let wrong = || invalid_input(format!("{} is neither IP:PORT nor HOST:PORT", quote(text)));
         let (name, port) = text.split_once(':').ok_or_else(wrong)?;
         let port = port.parse().ok().filter(|port| *port > 0);
-        if name.len() > NAME_LEN_MAX || !name.split('.').all(is_label) || is_numeric(name) {
+        let labels = name.strip_suffix('.').unwrap_or(name);
+        if labels.len() > NAME_LEN_MAX || !labels.split('.').all(is_label) || is_numeric(labels) {
             return Err(wrong());
         }
         Ok(Self {

@@ -139,6 +139,7 @@ mod tests {
             "10.0.0.1:80",
             "10.0.0.1:80,[2001:db8::1]:443",
             "localhost:80",
+            "shop.default.svc.cluster.local.:80",
             "10.0.0.1:80,a-1.example.com:443",
         ] {
             let text = format!("{}@{addresses}", "ab".repeat(32));
@@ -166,6 +167,9 @@ mod tests {
                 "'2001:db8::1:443' is neither",
             ),
             (format!("{id}@a..b:443"), "'a..b:443' is neither"),
+            (format!("{id}@a..:443"), "'a..:443' is neither"),
+            (format!("{id}@.:443"), "'.:443' is neither"),
+            (format!("{id}@1.1.1.1.:443"), "'1.1.1.1.:443' is neither"),
             (format!("{id}@{many}"), "17 addresses"),
         ] {
             let error = text.parse::<PeerAddr>().unwrap_err().to_string();

@@ -4,7 +4,6 @@ use smalti_base::id::SecretKey;
 use smalti_discovery::ConfigBuilder;
 
 use super::NetworkBuilder;
-use super::secrets::without_line_ending;
 use crate::network::config::{Config, Secret};
 use crate::network::name::Naming;
 
@@ -24,13 +23,12 @@ impl NetworkBuilder {
     /// consensus settings are read from the configuration when the node starts.
     pub(super) fn apply_config(mut self) -> Self {
         let config = Config::clone(&self.config);
-        let text = |secret: Secret| without_line_ending(&secret.0);
+        let text = |secret: Secret| secret.text().to_owned();
         if let (Naming::Default, Some(name)) = (&self.naming, config.name) {
             self.naming = Naming::Configured(name);
         }
-        // A blank key becomes the empty key, which `validate_secrets` rejects.
-        let key = |key: String| SecretKey::from(if key.trim().is_empty() { "" } else { &key });
-        self.secret_key = self.secret_key.or(config.node_key.map(text).map(key));
+        let key = |key: Secret| SecretKey::from(key.text());
+        self.secret_key = self.secret_key.or(config.node_key.map(key));
         self.network_secret = self.network_secret.or(config.network_secret.map(text));
         self.accepted_secrets
             .extend(config.accepted_secrets.into_iter().map(text));
@@ -124,7 +122,7 @@ mod tests {
                 json!({ "consensus": { "election_timeout": 500 } }),
                 "expected a duration",
             ),
-            (json!({ "bootstrap_wait": "15" }), "expected a duration"),
+            (json!({ "bootstrap_wait": "15" }), "time unit needed"),
             (
                 json!({ "bonds": { "batch_delay": "1s" } }),
                 "unknown field `batch_delay`",
@@ -213,11 +211,61 @@ mod tests {
     }
 
     #[test]
-    fn empty_secrets_are_rejected() {
-        for field in ["network_secret", "node_key"] {
-            let builder = NetworkBuilder::new("test").with_config(parse(json!({ field: " \n" })));
-            let error = builder.apply_config().validate_secrets().unwrap_err();
-            assert!(error.to_string().contains("is empty"), "{error}");
+    fn every_text_follows_the_rule_and_its_error_names_the_field() {
+        let runtime = Arc::new(IsolatedRuntime::default());
+        let fields = [
+            r#"{ "name": X }"#,
+            r#"{ "zone": X }"#,
+            r#"{ "node_key": X }"#,
+            r#"{ "network_secret": X }"#,
+            r#"{ "accepted_secrets": [X] }"#,
+            r#"{ "data_dir": X }"#,
+            r#"{ "listen": [X] }"#,
+            r#"{ "advertise": [X] }"#,
+            r#"{ "prometheus_addr": X }"#,
+            r#"{ "discovery": { "tags": [X] } }"#,
+            r#"{ "discovery": { "bootstrap": [X] } }"#,
+        ];
+        let flaws = [
+            ("'hunter'", "quote"),
+            ("~/hunter", "`~`"),
+            ("${hunter}", "variable"),
+            ("hunter\t2", "control"),
+            (" \n", "is empty"),
+        ];
+        for field in fields {
+            for (value, cause) in flaws {
+                let text = field.replace('X', &json!(value).to_string());
+                let error = match serde_json::from_str(&text) {
+                    Ok(config) => {
+                        let builder = NetworkBuilder::new("test").with_config(config);
+                        let built = runtime.run(builder.build_on(runtime.clone()));
+                        built.expect_err(&text).to_string()
+                    }
+                    Err(error) => error.to_string(),
+                };
+                let name = field.rsplit('"').nth(1).unwrap();
+                assert!(error.contains(name) && error.contains(cause), "{error}");
+                assert!(!error.contains("hunter"), "{error}");
+            }
         }
+    }
+
+    #[test]
+    fn a_secret_may_end_with_a_line_ending_and_a_zone_may_be_empty() {
+        let config = parse(json!({ "node_key": "a\r\n", "zone": "" }));
+        assert_eq!(config.validate(), Ok(()));
+        let builder = NetworkBuilder::new("test").with_config(config);
+        let key = builder.apply_config().secret_key.unwrap();
+        assert_eq!(key.peer_id(), SecretKey::from("a").peer_id());
+    }
+
+    #[test]
+    fn an_error_has_the_path_and_the_position_of_its_field() {
+        let text = "{\n\"consensus\": {\n\"max_voters\": true\n}}";
+        let error = serde_json::from_str::<Config>(text).unwrap_err();
+        let message = error.to_string();
+        assert!(message.starts_with("consensus: max_voters: "), "{error}");
+        assert_eq!((error.line(), message.matches("line").count()), (3, 1));
     }
 }

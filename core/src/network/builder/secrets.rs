@@ -6,11 +6,6 @@ use smalti_base::id::SecretKey;
 
 use super::NetworkBuilder;
 
-/// Removes the line ending of a secret that was read from a file, as the CLI does.
-pub(super) fn without_line_ending(secret: &str) -> String {
-    secret.trim_end_matches(['\r', '\n']).to_owned()
-}
-
 impl NetworkBuilder {
     /// The length in bytes below which a [network secret](Self::with_network_secret) causes a
     /// warning.

@@ -18,7 +18,7 @@ use smalti::discovery::{BootstrapPeer, Catalog, CatalogWatch, Config, PeerAddr, 
 use smalti::primitives::{Duration, Instant, WallTime};
 use smalti::{GroupId, Network, PeerId, Random, SecretKey, backend::QuicRuntime};
 use smalti_base::id::record_node_name;
-use smalti_base::text::Name;
+use smalti_base::text::{Name, redact};
 use smalti_base::wire::Alpn;
 use smalti_core::internal::{CLI_TAG, LinkError, lasting_peers};
 use smalti_core::runtime::{DialError, EndpointConfig, TimeSource, Transport, Tuning};
@@ -155,7 +155,7 @@ async fn run<R>(
     let interruption = signals::interruption().map_err(Failure::Signals)?;
     let runtime = Arc::new(runtime(&arguments.common));
     let config = Config::builder()
-        .with_bootstrap(arguments.bootstrap.clone())
+        .with_bootstrap(arguments.bootstrap.concat())
         .with_tags(CLI_TAG)
         .with_rtt_probe_interval(RTT_PROBE_INTERVAL);
     let mut builder = configure(&arguments.common)
@@ -357,7 +357,7 @@ async fn join(
     arguments: &ObserverArguments,
 ) -> Result<PeerId, Failure> {
     // The attempts are concurrent, so that a failed bootstrap peer does not delay the command.
-    let attempts = arguments.bootstrap.iter().map(async |peer| {
+    let attempts = arguments.bootstrap.iter().flatten().map(async |peer| {
         let error = smalti::select! {
             synced = sync_with(network, peer) => match synced {
                 Ok(id) => return Ok(id),
@@ -400,7 +400,8 @@ async fn join(
         reasons.push("pass --bootstrap or --dht".to_owned());
     }
     Err(Failure::NotJoined {
-        network: network.network_id().label().to_string(),
+        // A generated id with a typing error is a name, but reveals most of the id.
+        network: redact(&network.network_id().label().to_string()),
         reasons,
     })
 }

@@ -59,6 +59,8 @@ fn cache_of(state: &mut RunState, node: NodeIndex) -> Option<&mut BTreeMap<Strin
 }
 
 fn look_up(state: &RunState, name: &str) -> Vec<IpAddr> {
+    // There is no search list, so an absolute name equals the relative one.
+    let name = name.strip_suffix('.').unwrap_or(name);
     let named = state.named(name);
     let is_listed = |node: &NodeIndex| match &state.host(*node).replica {
         None => named == Some(*node),
