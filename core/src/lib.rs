@@ -68,7 +68,7 @@ pub use self::groups::{Consistency, Group};
 pub use self::network::backend::{Backend, DefaultBackend, Provides};
 pub use self::network::{Network, NetworkBuilder};
 #[doc(hidden)]
-pub use self::store::{files::disk_error, wal::Wal, wal::WalOptions};
+pub use self::store::{files::check_access, files::disk_error, wal::Wal, wal::WalOptions};
 pub use self::streams::{Consumer, Producer};
 #[doc(hidden)]
 pub use self::task::select as __select;

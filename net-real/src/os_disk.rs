@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use smalti_base::text::escape;
 use smalti_consensus::storage::StorageError;
 use smalti_core::disk_error;
 use smalti_core::runtime::{Disk, DiskFile};
@@ -40,6 +41,18 @@ fn lock_with_retry(lock: &File) -> Result<(), TryLockError> {
     lock.try_lock()
 }
 
+/// Returns a function that adds `path` to an error, which the operating system omits.
+fn naming(path: &Path) -> impl Fn(io::Error) -> io::Error + Copy {
+    move |error| {
+        let remedy = match error.kind() {
+            io::ErrorKind::PermissionDenied => "; let the node's user read and write it",
+            _ => "",
+        };
+        let path = escape(&path.to_string_lossy());
+        io::Error::new(error.kind(), format!("{path}: {error}{remedy}"))
+    }
+}
+
 impl OsDisk {
     /// Opens and locks the directory. A missing directory is created with access for its owner
     /// only.
@@ -50,16 +63,15 @@ impl OsDisk {
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, StorageError> {
         const OPENING: &str = "opening the data directory";
         let directory = directory.into();
-        let failed = |error: io::Error| {
-            let named = format!("{}: {error}", directory.display());
-            disk_error(&io::Error::new(error.kind(), named), OPENING)
-        };
+        let failed = |error| disk_error(&naming(&directory)(error), OPENING);
+        let lock_path = directory.join(LOCK);
+        let lock_failed = |error| disk_error(&naming(&lock_path)(error), OPENING);
         create_directory(&directory).map_err(failed)?;
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false);
         let lock = owner_only(&mut options)
-            .open(directory.join(LOCK))
-            .map_err(failed)?;
+            .open(&lock_path)
+            .map_err(lock_failed)?;
         let handle = cfg!(unix).then(|| File::open(&directory));
         let handle = handle.transpose().map_err(failed)?;
         match lock_with_retry(&lock) {
@@ -71,7 +83,7 @@ impl OsDisk {
             Err(TryLockError::WouldBlock) => Err(StorageError::InUse {
                 subject: directory.display().to_string(),
             }),
-            Err(TryLockError::Error(error)) => Err(failed(error)),
+            Err(TryLockError::Error(error)) => Err(lock_failed(error)),
         }
     }
 
@@ -87,29 +99,31 @@ impl OsDisk {
 
     /// Makes the directory's entries durable.
     fn sync_directory(&self) -> io::Result<()> {
-        self.handle.as_ref().map_or(Ok(()), File::sync_all)
+        let synced = self.handle.as_ref().map_or(Ok(()), File::sync_all);
+        synced.map_err(naming(&self.directory))
     }
 }
 
 impl Disk for OsDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let opened = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(self.path(name)?)?;
-        Ok(Arc::new(OsFile::new(opened)))
+        let path = self.path(name)?;
+        let opened = OpenOptions::new().read(true).write(true).open(&path);
+        Ok(Arc::new(OsFile::new(opened.map_err(naming(&path))?, path)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let path = self.path(name)?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true);
-        let created = owner_only(&mut options).open(self.path(name)?)?;
+        let created = owner_only(&mut options).open(&path);
+        let created = created.map_err(naming(&path))?;
         self.sync_directory()?;
-        Ok(Arc::new(OsFile::new(created)))
+        Ok(Arc::new(OsFile::new(created, path)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path(from)?, self.path(to)?)?;
+        let from = self.path(from)?;
+        fs::rename(&from, self.path(to)?).map_err(naming(&from))?;
         self.sync_directory()
     }
 
@@ -119,7 +133,7 @@ impl Disk for OsDisk {
         // closed. Another thread closes it, so that the store's writes do not wait.
         let is_large = |file: &File| file.metadata().is_ok_and(|it| it.len() > LARGE_FILE_LEN);
         let large = File::open(&path).ok().filter(is_large);
-        fs::remove_file(path)?;
+        fs::remove_file(&path).map_err(naming(&path))?;
         self.sync_directory()?;
         if let Some(file) = large {
             // If no thread can be started, the file is closed here.
@@ -130,12 +144,13 @@ impl Disk for OsDisk {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.directory)? {
-            let entry = entry?;
+        let named = naming(&self.directory);
+        for entry in fs::read_dir(&self.directory).map_err(named)? {
+            let entry = entry.map_err(named)?;
             let name = entry.file_name().into_string();
             if let Ok(name) = name
                 && name != LOCK
-                && entry.file_type()?.is_file()
+                && entry.file_type().map_err(named)?.is_file()
             {
                 names.push(name);
             }
@@ -149,7 +164,8 @@ impl Disk for OsDisk {
         let Some(directory) = &self.handle else {
             return Ok(None);
         };
-        let volume = rustix::fs::fstatvfs(directory)?;
+        let volume = rustix::fs::fstatvfs(directory).map_err(io::Error::from);
+        let volume = volume.map_err(naming(&self.directory))?;
         let space = smalti_core::runtime::DiskSpace {
             capacity: volume.f_blocks.saturating_mul(volume.f_frsize),
             free: volume.f_bavail.saturating_mul(volume.f_frsize),
@@ -161,7 +177,7 @@ impl Disk for OsDisk {
     fn usage(&self) -> io::Result<u64> {
         // A file may be removed between the two calls. On Windows, the size in a directory entry is
         // stale while the file is open.
-        let entries = fs::read_dir(&self.directory)?;
+        let entries = fs::read_dir(&self.directory).map_err(naming(&self.directory))?;
         let files = entries.filter_map(|it| fs::symlink_metadata(it.ok()?.path()).ok());
         Ok(files.map(|file| file.len()).sum())
     }
@@ -174,15 +190,18 @@ impl Disk for OsDisk {
 #[derive(Debug)]
 struct OsFile {
     file: File,
+    /// The path at which the file was opened, for errors.
+    path: PathBuf,
     /// Serializes seeks on platforms without positional reads and writes.
     #[cfg(not(unix))]
     position: std::sync::Mutex<()>,
 }
 
 impl OsFile {
-    const fn new(file: File) -> Self {
+    const fn new(file: File, path: PathBuf) -> Self {
         Self {
             file,
+            path,
             #[cfg(not(unix))]
             position: std::sync::Mutex::new(()),
         }
@@ -193,39 +212,52 @@ impl DiskFile for OsFile {
     #[cfg(unix)]
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::read_exact_at(&self.file, into, offset)
+            .map_err(naming(&self.path))
     }
 
     #[cfg(unix)]
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::write_all_at(&self.file, bytes, offset)
+            .map_err(naming(&self.path))
     }
 
     #[cfg(not(unix))]
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         use std::io::{Read, Seek, SeekFrom};
         let _position = self.position.lock();
-        (&self.file).seek(SeekFrom::Start(offset))?;
-        (&self.file).read_exact(into)
+        (&self.file)
+            .seek(SeekFrom::Start(offset))
+            .map_err(naming(&self.path))?;
+        (&self.file).read_exact(into).map_err(naming(&self.path))
     }
 
     #[cfg(not(unix))]
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         use std::io::{Seek, SeekFrom, Write};
         let _position = self.position.lock();
-        (&self.file).seek(SeekFrom::Start(offset))?;
-        (&self.file).write_all(bytes)
+        (&self.file)
+            .seek(SeekFrom::Start(offset))
+            .map_err(naming(&self.path))?;
+        (&self.file).write_all(bytes).map_err(naming(&self.path))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        self.file.set_len(len).map_err(naming(&self.path))
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        Ok(self.file.metadata().map_err(naming(&self.path))?.len())
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.file.sync_data().map_err(naming(&self.path))
+    }
+
+    /// Evicts the whole file, because Linux retains a large folio that a range covers only in part.
+    #[cfg(target_os = "linux")]
+    fn evict(&self) -> io::Result<()> {
+        let evicted = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
+        evicted.map_err(io::Error::from).map_err(naming(&self.path))
     }
 }
 
@@ -295,6 +327,25 @@ mod tests {
         assert_eq!(taken.kind(), io::ErrorKind::AlreadyExists);
         disk.remove("b").unwrap();
         assert_eq!(disk.open("b").unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn every_error_names_its_file() {
+        let scratch = ScratchDir::new("errors");
+        let disk = OsDisk::open(&scratch.0).unwrap();
+        let file = disk.create("a").unwrap();
+        for (error, name) in [
+            (file.read_at(0, &mut [0]).unwrap_err(), "a"),
+            (file.write_at(u64::MAX / 2, b"ab").unwrap_err(), "a"),
+            (file.set_len(u64::MAX).unwrap_err(), "a"),
+            (disk.create("a").unwrap_err(), "a"),
+            (disk.open("b").unwrap_err(), "b"),
+            (disk.rename("b", "c").unwrap_err(), "b"),
+            (disk.remove("b").unwrap_err(), "b"),
+        ] {
+            let path = format!("{}: ", scratch.0.join(name).display());
+            assert!(error.to_string().starts_with(&path), "{error}");
+        }
     }
 
     #[test]

@@ -438,6 +438,7 @@ fn open_store(
     provided: Option<&SecretKey>,
 ) -> Result<OpenStore, StorageError> {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk::open(directory)?);
+    smalti_core::check_access(&*disk)?;
     let options = WalOptions::new(*network, provided.cloned());
     let new_key = || SecretKey::from_bytes(random_bytes());
     Wal::open(disk, &options, new_key).map(OpenStore::from)

@@ -21,7 +21,7 @@ use crate::store::files;
 use crate::task::Tasks;
 
 /// The name of the file, which contains one peer per line.
-const NAME: &str = "peers";
+const NAME: &str = files::PEERS_NAME;
 /// The maximum number of stored peers.
 const PEERS_MAX: usize = 64;
 /// The maximum number of stored peers that are newcomers, most of which may be exited clients.

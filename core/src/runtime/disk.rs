@@ -15,6 +15,7 @@ use std::{fmt, io};
 /// - [`NotFound`](io::ErrorKind::NotFound) if a file is missing.
 /// - [`AlreadyExists`](io::ErrorKind::AlreadyExists) if a file to create already exists.
 /// - [`UnexpectedEof`](io::ErrorKind::UnexpectedEof) if a read extends past the end of a file.
+/// - [`PermissionDenied`](io::ErrorKind::PermissionDenied) if the node may not access a file.
 /// - Any other kind if the disk has failed.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Opens the existing file `name`.
@@ -116,4 +117,13 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the data could not be persisted. The durable contents are then unknown.
     fn sync(&self) -> io::Result<()>;
+
+    /// Removes the synced contents of the file from any cache, so that the next reads reach the
+    /// device. The default implementation assumes that there is no cache.
+    ///
+    /// # Errors
+    /// Fails if the disk has failed.
+    fn evict(&self) -> io::Result<()> {
+        Ok(())
+    }
 }

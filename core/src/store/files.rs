@@ -13,11 +13,52 @@ const LEN_MAX: u64 = 128 * 1_024;
 /// The two copies of the node's identity.
 pub(super) const IDENTITY_NAMES: [&str; 2] = ["identity-1", "identity-2"];
 
+/// The files of the known peers, of the skipped entries and of the group registrations.
+pub(crate) const PEERS_NAME: &str = "peers";
+pub(crate) const SKIPPED_NAME: &str = "skipped";
+pub(crate) const REGISTRATIONS_NAME: &str = "registrations";
+
+/// The prefix of the segments of the write-ahead log.
+pub(super) const WAL_PREFIX: &str = "wal-";
+
+/// The prefixes of the files that exist only after an identity was stored.
+pub(super) const DATA_PREFIXES: [&str; 3] = [WAL_PREFIX, "snapshot-", "events-"];
+
 /// The unit in which a disk loses data, in bytes.
 const PAGE_LEN: u64 = 4_096;
 
 /// The number of failed reads after which a page counts as lost.
 const READ_ATTEMPTS: u32 = 5;
+
+/// Returns whether `name` is a file of the store. A file that was set aside has an extension.
+pub(super) fn is_store_file(name: &str) -> bool {
+    let is_data = DATA_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    (is_data && !name.contains('.')) || IDENTITY_NAMES.contains(&name)
+}
+
+/// Returns whether the node may not access a file, which says nothing about the file's contents.
+pub(super) fn is_denied(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied
+}
+
+/// Checks that the node may open each of its files. Otherwise, it would start, and then ignore the
+/// file or wait for it. Blocks.
+///
+/// # Errors
+/// Fails if the directory cannot be listed, or if the access to a file is denied.
+pub fn check_access(disk: &dyn Disk) -> Result<(), StorageError> {
+    let failed = |error| disk_error(&error, "opening the store");
+    let others = [PEERS_NAME, SKIPPED_NAME, REGISTRATIONS_NAME];
+    let mut names = disk.list().map_err(failed)?;
+    names.retain(|name| is_store_file(name) || others.contains(&name.as_str()));
+    // The reader of each file handles its other errors, which may affect only one group.
+    let denied = |name: &String| disk.open(name).err().filter(is_denied);
+    names
+        .iter()
+        .find_map(denied)
+        .map(failed)
+        .map_or(Ok(()), Err)
+}
 
 /// Reads the text file `name`. Returns an empty string if the file is missing or unreadable.
 pub(crate) async fn read(runtime: &dyn Runtime, disk: Arc<dyn Disk>, name: &'static str) -> String {
@@ -95,7 +136,7 @@ pub(super) fn read_salvaging(file: &dyn DiskFile, start: u64, into: &mut [u8]) -
                 .into_iter()
                 .filter(|at| at / PAGE_LEN != position / PAGE_LEN);
             let is_end = error.kind() == io::ErrorKind::UnexpectedEof;
-            if is_end || !others.any(|at| file.read_at(at, &mut [0]).is_ok()) {
+            if is_end || is_denied(&error) || !others.any(|at| file.read_at(at, &mut [0]).is_ok()) {
                 return Err(error);
             }
             page.fill(0);
@@ -117,7 +158,7 @@ pub(super) fn is_only_page_lost(disk: &dyn Disk, file: &dyn DiskFile) -> io::Res
             return Ok(false);
         };
         let probe = |name| disk.open(name)?.read_at(0, &mut [0]);
-        if IDENTITY_NAMES.into_iter().all(|name| probe(name).is_err()) {
+        if is_denied(&error) || IDENTITY_NAMES.into_iter().all(|name| probe(name).is_err()) {
             return Err(error);
         }
     }
@@ -176,5 +217,116 @@ pub fn disk_error(error: &io::Error, operation: &'static str) -> StorageError {
             operation,
             cause: error.to_string(),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smalti_base::id::SecretKey;
+    use smalti_consensus::storage::StorageEngine as _;
+
+    use super::*;
+    use crate::store::events::memory_disk::MemoryDisk;
+    use crate::store::wal::{Wal, WalOptions};
+
+    /// A disk that denies the reads of one file, and also its opening if `denies_open` is set.
+    #[derive(Debug, Default)]
+    struct DenyingDisk {
+        inner: MemoryDisk,
+        denied: std::sync::Mutex<&'static str>,
+        denies_open: bool,
+    }
+
+    /// A file of this length, whose first page cannot be read.
+    #[derive(Debug)]
+    struct DeniedFile(u64);
+
+    impl Disk for DenyingDisk {
+        fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+            if name != *self.denied.lock().unwrap() {
+                self.inner.open(name)
+            } else if self.denies_open {
+                Err(io::ErrorKind::PermissionDenied.into())
+            } else {
+                Ok(Arc::new(DeniedFile(1)))
+            }
+        }
+
+        fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+            self.inner.create(name)
+        }
+
+        fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+            self.inner.rename(from, to)
+        }
+
+        fn remove(&self, name: &str) -> io::Result<()> {
+            self.inner.remove(name)
+        }
+
+        fn list(&self) -> io::Result<Vec<String>> {
+            self.inner.list()
+        }
+
+        fn describe(&self) -> String {
+            self.inner.describe()
+        }
+    }
+
+    impl DiskFile for DeniedFile {
+        fn read_at(&self, offset: u64, _into: &mut [u8]) -> io::Result<()> {
+            match offset {
+                ..PAGE_LEN => Err(io::ErrorKind::PermissionDenied.into()),
+                _ => Ok(()),
+            }
+        }
+
+        fn write_at(&self, _offset: u64, _bytes: &[u8]) -> io::Result<()> {
+            panic!("a file was repaired although it is not damaged");
+        }
+
+        fn set_len(&self, _len: u64) -> io::Result<()> {
+            panic!("a file was repaired although it is not damaged");
+        }
+
+        fn len(&self) -> io::Result<u64> {
+            Ok(self.0)
+        }
+
+        fn sync(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn only_a_denied_file_of_the_node_prevents_its_start() {
+        let own = ["identity-2", "wal-1", "snapshot-0", "events-a", "skipped"];
+        for name in own.into_iter().chain(["README", "events-a.discarded"]) {
+            let disk = DenyingDisk {
+                denied: name.into(),
+                denies_open: true,
+                ..DenyingDisk::default()
+            };
+            disk.create(name).unwrap();
+            assert_eq!(check_access(&disk).is_err(), own.contains(&name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_denied_read_is_not_damage() {
+        let disk = Arc::new(DenyingDisk::default());
+        let options = WalOptions::new("shop".into(), None);
+        let open = || Wal::open(disk.clone(), &options, || SecretKey::from("node"));
+        let mut wal = open().unwrap();
+        *disk.denied.lock().unwrap() = IDENTITY_NAMES[0];
+        for error in [wal.verify_shared().unwrap_err(), open().unwrap_err()] {
+            assert!(error.to_string().contains("permission denied"), "{error}");
+        }
+        let lost = is_only_page_lost(&*disk, &DeniedFile(1));
+        assert!(is_denied(&lost.unwrap_err()));
+        let salvaged = read_salvaging(&DeniedFile(2 * PAGE_LEN), 0, &mut [0]);
+        assert!(is_denied(&salvaged.unwrap_err()));
+        *disk.denied.lock().unwrap() = "";
+        assert_eq!(wal.verify_shared(), Ok(0));
     }
 }

@@ -447,7 +447,7 @@ fn storage_panic_fails_the_store() {
     a.write(WriteId(1), write(11));
     let log = fixture.round();
     assert_eq!(log[..3], ["write 11 of a", "sync", "closed"]);
-    assert!(log[3].starts_with("a: the disk failed"), "{}", log[3]);
+    assert!(log[3].starts_with("a: failed to access"), "{}", log[3]);
     a.write(WriteId(2), write(12));
     assert_eq!(fixture.round(), [""; 0]);
     assert_eq!(fixture.open("b").map(drop), Err(StorageError::Closed));

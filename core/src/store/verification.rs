@@ -1,5 +1,6 @@
 //! Reads all stored data of a group, so that damage is repaired while other copies still exist.
 
+use std::io;
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
@@ -9,9 +10,55 @@ use smalti_consensus::storage::{Damage, VerifyCursor};
 
 use super::Store;
 use super::events::reader::{EventRead, EventStore};
+use super::files::{WAL_PREFIX, is_store_file, unless_missing};
+use crate::runtime::{Disk, run_blocking};
+use crate::task::{Tasks, warn_limited};
 
 /// The speed of a verification in the background, in bytes per second.
 const BACKGROUND_RATE: u64 = 16 << 20;
+
+/// The size in bytes of the reads that fill the cache.
+const PREFETCH_LEN: usize = 1 << 20;
+
+/// Evicts the store's files from the cache, so that a verification sees what the device holds.
+///
+/// A store that fits in memory would otherwise show damage only after a reboot, when the node can
+/// no longer repair it from its memory. Cancel safe.
+pub(crate) async fn evict_files(tasks: &Tasks, disk: Arc<dyn Disk>) {
+    let runtime = &**tasks.runtime();
+    let warn = |error: io::Error| {
+        warn_limited!(tasks, %error, "failed to access a file for its verification");
+    };
+    let listed = disk.clone();
+    let names = run_blocking(runtime, "list files", move || listed.list()).await;
+    let names = names.and_then(|names| names.map_err(warn).ok());
+    for name in names.into_iter().flatten().filter(|it| is_store_file(it)) {
+        let disk = disk.clone();
+        // The store may have removed or renamed the file in the meantime.
+        let evict = move || unless_missing(evict_file(&*disk, &name));
+        if let Some(Err(error)) = run_blocking(runtime, "evict a file", evict).await {
+            warn(error);
+        }
+    }
+}
+
+/// Evicts one file. Blocks.
+fn evict_file(disk: &dyn Disk, name: &str) -> io::Result<()> {
+    let file = disk.open(name)?;
+    file.evict()?;
+    // The write-ahead log is verified record by record between the writes of all groups, which must
+    // not wait for the device. It is therefore read into the cache again.
+    if name.starts_with(WAL_PREFIX) {
+        let len = file.len()?;
+        let mut buffer = vec![0; len.min(PREFETCH_LEN as u64) as usize];
+        for start in (0..len).step_by(PREFETCH_LEN) {
+            let part = &mut buffer[..(len - start).min(PREFETCH_LEN as u64) as usize];
+            // The verification repeats a failed read, and decides whether that is damage.
+            let _ = file.read_at(start, part);
+        }
+    }
+    Ok(())
+}
 
 /// One verification of a durable group.
 pub(crate) struct Verification {

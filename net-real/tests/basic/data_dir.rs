@@ -63,6 +63,32 @@ async fn only_windows_warns_about_a_data_directory() {
     assert_eq!(warnings, usize::from(cfg!(windows)), "{log}");
 }
 
+/// The target directory is on a device, whereas `/tmp` may be in memory.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_background_verification_evicts_the_page_cache() {
+    let name = format!("evicted-{}", std::process::id());
+    let scratch = NodeScratchDir(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
+    let node = bounded(scratch.node().build()).await.unwrap();
+    // No group owns this file, so the verification does not read it into the cache again.
+    let path = scratch.0.join("events-of-no-group");
+    std::fs::write(&path, vec![1; 64 << 10]).unwrap();
+    std::fs::File::open(&path).unwrap().sync_all().unwrap();
+    let fetched_bytes = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        let mut counters = counters.lines();
+        let bytes = counters.find_map(|line| line.strip_prefix("read_bytes: "));
+        bytes.unwrap().parse::<u64>().unwrap()
+    };
+    tokio::time::pause();
+    tokio::time::sleep(std::time::Duration::from_secs(11)).await;
+    tokio::time::resume();
+    let before = fetched_bytes();
+    std::fs::read(&path).unwrap();
+    assert!(fetched_bytes() - before >= 64 << 10, "the file is cached");
+    bounded(node.shutdown()).await;
+}
+
 #[tokio::test]
 async fn key_that_differs_from_the_stored_key_is_rejected() {
     let scratch = NodeScratchDir::new("foreign");

@@ -4,12 +4,12 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// A disk operation has failed.
-    #[error("the disk failed while {operation}: {cause}")]
+    /// A disk operation has failed or was denied.
+    #[error("failed to access the disk while {operation}: {cause}")]
     Disk {
         /// The operation that failed.
         operation: &'static str,
-        /// The underlying error message.
+        /// The underlying error message, which names the file.
         cause: String,
     },
     /// The disk is full.

@@ -15,7 +15,7 @@ use crate::store::files;
 type SkipScope = (GroupId, Generation);
 
 /// The name of the file. Each line contains a group, a generation and an entry.
-const NAME: &str = "skipped";
+const NAME: &str = files::SKIPPED_NAME;
 
 /// The skipped entries of all groups, backed by a file in the data directory.
 pub(crate) struct SkippedEntries {

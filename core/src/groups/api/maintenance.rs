@@ -9,7 +9,7 @@ use crate::groups::status::metrics::DiskMetrics;
 use crate::groups::worker::inbox::Event;
 use crate::runtime::run_blocking;
 use crate::store::Store;
-use crate::store::verification::Verification;
+use crate::store::verification::{Verification, evict_files};
 use crate::watch;
 
 /// The interval at which an idle disk is measured, and the interval while it is full.
@@ -104,7 +104,8 @@ impl Groups {
 
     async fn verify_disk(self, store: Store) {
         self.sleep(VERIFY_DELAY, "verify the disk").await;
-        loop {
+        while let Some(disk) = self.0.skipped.disk().await {
+            evict_files(&self.0.tasks, disk).await;
             let mut is_complete = self.0.resources.verify_shared().await;
             let mut len = 0;
             for (group, events) in self.durable_event_stores() {

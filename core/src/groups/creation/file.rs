@@ -15,7 +15,7 @@ use crate::store::files;
 use crate::store::records::{FileId, FileKind};
 use crate::task::{Tasks, warn_limited};
 
-const NAME: &str = "registrations";
+const NAME: &str = files::REGISTRATIONS_NAME;
 const FILE_ID: FileId = FileId {
     kind: FileKind::Registrations,
     number: 0,

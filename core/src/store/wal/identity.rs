@@ -14,11 +14,10 @@ use smalti_consensus::storage::StorageError;
 
 use super::{OPENING, log_repaired};
 use crate::runtime::Disk;
-use crate::store::files::{IDENTITY_NAMES, disk_error, read_bytes, warn_damaged};
+use crate::store::files::{
+    DATA_PREFIXES, IDENTITY_NAMES, disk_error, is_denied, read_bytes, warn_damaged,
+};
 use crate::store::records::{FORMAT_VERSION, FileId, FileKind, format_version};
-
-/// The prefixes of the files that exist only after an identity was stored.
-const DATA_PREFIXES: [&str; 3] = ["wal-", "snapshot-", "events-"];
 
 /// The main file of the formats that had no identity files.
 const EARLIER_STORE: &str = "node.store";
@@ -92,6 +91,7 @@ impl StoredIdentity {
                     }));
                 }
                 Ok(None) => {}
+                Err(error) if is_denied(&error) => return Err(disk_error(&error, OPENING)),
                 Err(error) => failure = Some(disk_error(&error, OPENING)),
             }
         }
@@ -211,8 +211,18 @@ impl StoredIdentity {
     /// Rewrites the copies if one is damaged or unreadable, and returns whether it did.
     pub(super) fn verify(&mut self, disk: &dyn Disk) -> io::Result<bool> {
         self.save(disk)?;
-        let is_intact = |name| matches!(read_copy(disk, name), Ok(Some((_, Some(_)))));
-        let Some(damaged) = IDENTITY_NAMES.into_iter().position(|name| !is_intact(name)) else {
+        let mut damaged = None;
+        for (index, name) in IDENTITY_NAMES.into_iter().enumerate() {
+            match read_copy(disk, name) {
+                Ok(Some((_, Some(_)))) => {}
+                Err(error) if is_denied(&error) => return Err(error),
+                Ok(_) | Err(_) => {
+                    damaged = Some(index);
+                    break;
+                }
+            }
+        }
+        let Some(damaged) = damaged else {
             return Ok(false);
         };
         warn_damaged(disk, IDENTITY_NAMES[damaged]);
