@@ -17,6 +17,12 @@ use serde::{Deserialize, Serialize};
 /// The maximum length of the result of [`escape`], in bytes.
 pub const LEN_MAX: usize = 1_024;
 
+/// The maximum length of the input that [`quote`] repeats, in bytes.
+const QUOTE_LEN_MAX: usize = 128;
+
+/// The length of the shortest word that [`redact`] hides. In base64, that is 120 bits.
+const RANDOM_LEN_MIN: usize = 20;
+
 /// The suffix of a truncated string.
 const ELLIPSIS: &str = "...";
 
@@ -58,6 +64,52 @@ pub fn escape_within(text: &str, len_max: usize) -> String {
         }
     }
     escaped
+}
+
+/// Returns an input in single quotes, for the error that rejects it.
+///
+/// The input is [escaped](escape) and truncated to 128 bytes. If a part of it looks like a
+/// generated key, only its length is returned, because the other parts may be fragments of that
+/// key. Never pass the value of a secret setting, because a passphrase cannot be recognized.
+#[must_use]
+pub fn quote(input: &str) -> String {
+    if has_random_word(input) {
+        return format!("'{}'", placeholder(input));
+    }
+    format!("'{}'", escape_within(input, QUOTE_LEN_MAX))
+}
+
+/// Removes what looks like a generated key from a message of another library. The text between the
+/// surrounding spaces is replaced with its length.
+#[must_use]
+pub fn redact(message: &str) -> String {
+    let parts = message.split(' ').map(|part| {
+        if has_random_word(part) {
+            placeholder(part)
+        } else {
+            part.to_owned()
+        }
+    });
+    Vec::from_iter(parts).join(" ")
+}
+
+fn placeholder(hidden: &str) -> String {
+    format!("<{} characters>", hidden.chars().count())
+}
+
+/// Returns whether a word of `text` looks like random bytes in base64 or hexadecimal.
+fn has_random_word(text: &str) -> bool {
+    let is_base64 = |char: char| char.is_ascii_alphanumeric() || "+/-_".contains(char);
+    text.split(|char| !is_base64(char)).any(looks_random)
+}
+
+/// Paths and host names use the punctuation of base64 too, but rarely mix all kinds of characters.
+fn looks_random(word: &str) -> bool {
+    let has = |kind: fn(&u8) -> bool| word.as_bytes().iter().any(kind);
+    let is_mixed =
+        has(u8::is_ascii_uppercase) && has(u8::is_ascii_lowercase) && has(u8::is_ascii_digit);
+    let mut runs = word.split(|char: char| !is_mixed && !char.is_ascii_alphanumeric());
+    runs.any(|run| run.len() >= RANDOM_LEN_MIN)
 }
 
 pub(crate) fn is_unprintable(char: char) -> bool {
@@ -236,6 +288,24 @@ mod tests {
         let long = postcard::to_stdvec(&"a".repeat(2 * LEN_MAX)).unwrap();
         let text: DisplayText = postcard::from_bytes(&long).unwrap();
         assert_eq!(text.len(), LEN_MAX);
+    }
+
+    #[test]
+    fn a_quoted_input_is_short_and_has_no_random_word() {
+        for ordinary in [
+            "",
+            "größe",
+            "/var/lib/shop-2/keys/issuer.pem",
+            "a.example.com:1",
+        ] {
+            assert_eq!(quote(ordinary), format!("'{ordinary}'"));
+        }
+        let hex = format!("{}@seed\n", "5d".repeat(32));
+        assert_eq!(quote(&hex), "'<70 characters>'");
+        let damaged = "unknown q8Zr+1xT/mB4-kLw_e0Vd7ü9aK here";
+        assert_eq!(quote(damaged), "'<39 characters>'");
+        assert_eq!(redact(damaged), "unknown <26 characters> here");
+        assert_eq!(quote(&"a ".repeat(1_000)).len(), QUOTE_LEN_MAX + 2);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use smalti_base::error::{Error, invalid_input};
 use smalti_base::id::{Digest, GroupId, StoreId};
+use smalti_base::text::quote;
 use smalti_base::time::Duration;
 use smalti_collections::OnUnknownFields;
 use smalti_consensus::config::{Config, LeadershipPreference};
@@ -417,7 +418,8 @@ impl CollectionConfig {
             // No host could learn the name, so the collection would silently have a single copy.
             Some(name) if name.len() > NAME_LEN_MAX => {
                 return Err(invalid_input(format!(
-                    "the name '{name}' exceeds the maximum of {NAME_LEN_MAX} bytes"
+                    "the name {} exceeds the maximum of {NAME_LEN_MAX} bytes",
+                    quote(&name)
                 )));
             }
             Some(name) => group.with_name(name).in_family(self.family(kind)),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use smalti_base::error::invalid_input;
 use smalti_base::id::{NetworkId, is_valid_node_name};
 use smalti_base::mutant;
+use smalti_base::text::quote;
 
 use super::Error;
 use super::default_ports::DefaultPorts;
@@ -37,8 +38,8 @@ impl Naming {
     pub(super) fn validate(&self) -> Result<(), Error> {
         match self {
             Self::Configured(name) if !is_valid_node_name(name) => Err(invalid_input(format!(
-                "invalid node name {name:?}: use 1 to 128 ASCII letters, digits or characters of \
-                 `-_.:/`"
+                "invalid node name {}: use 1 to 128 ASCII letters, digits or characters of `-_.:/`",
+                quote(name)
             ))),
             _ => Ok(()),
         }

@@ -1,16 +1,21 @@
 //! `smalti ticket`, which generates signing keys, issues tokens and shows their claims.
 
-use std::io::Read as _;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use smalti::PeerId;
 use smalti::tickets::{Algorithm, JwtTicketBuilder, SigningKey, Token, VerifyingKey};
-use smalti_base::text::escape;
+use smalti_base::text::{escape, quote};
 
 use crate::args::LoggingFlags;
 use crate::{Failure, print};
+
+/// The maximum size of a key file, or of a token on standard input, in bytes. A path such as
+/// `/dev/urandom` has no end.
+const INPUT_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct TicketArguments {
@@ -49,7 +54,7 @@ enum TicketCommand {
         #[arg(value_name = "TOKEN")]
         token: Option<String>,
 
-        /// Verify the signature with this public key
+        /// Verify the signature with these public keys (PEM or JWKS)
         #[arg(long, env = "SMALTI_KEY", value_name = "FILE")]
         key: Option<PathBuf>,
     },
@@ -121,7 +126,7 @@ pub(crate) fn run(arguments: TicketArguments) -> Result<bool, Failure> {
     match arguments.command {
         TicketCommand::Key { algorithm, of } => {
             let text = match of {
-                Some(path) => read_signing_key(&path)?.verifying_key().to_pem(),
+                Some(path) => read_signing_key("--of", &path)?.verifying_key().to_pem(),
                 None => SigningKey::generate(algorithm.into()).to_pem(),
             };
             print(&text.unwrap_or_default())?;
@@ -145,7 +150,7 @@ impl From<KeyKind> for Algorithm {
 }
 
 fn issue(arguments: IssueArguments) -> Result<(), Failure> {
-    let mut key = read_signing_key(&arguments.key)?;
+    let mut key = read_signing_key("--key", &arguments.key)?;
     if let Some(id) = arguments.key_id {
         key = key.with_id(id);
     }
@@ -166,15 +171,10 @@ fn issue(arguments: IssueArguments) -> Result<(), Failure> {
 fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     let text = match token {
         Some(token) => token,
-        None => {
-            let mut text = String::new();
-            let read = std::io::stdin().read_to_string(&mut text);
-            read.map_err(|error| {
-                Failure::Impossible(format!("failed to read the token: {error}"))
-            })?;
-            text
-        }
+        None => read_text(io::stdin())
+            .map_err(|error| Failure::Impossible(format!("failed to read the token: {error}")))?,
     };
+    let text = text.trim_start_matches('\u{feff}');
     let impossible = |error: smalti::tickets::InvalidTicket| Failure::Impossible(error.to_string());
     let token = Token::parse(text.as_bytes()).map_err(impossible)?;
     print(&describe(&token))?;
@@ -185,8 +185,8 @@ fn show(token: Option<String>, key: Option<&Path>) -> Result<bool, Failure> {
     let Some(path) = key else {
         return Ok(!has_expired);
     };
-    let key = VerifyingKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))?;
-    let is_signed = token.is_signed_by(&key);
+    let keys = read_verifying_keys("--key", path)?;
+    let is_signed = keys.iter().any(|key| token.is_signed_by(key));
     print(if is_signed {
         "signature is valid\n"
     } else {
@@ -207,19 +207,45 @@ fn describe(token: &Token) -> String {
     lines.map(|line| escape(line) + "\n").collect()
 }
 
-fn read_signing_key(path: &Path) -> Result<SigningKey, Failure> {
-    SigningKey::from_pem(&read(path)?).map_err(|error| unusable(path, &error))
+fn read_signing_key(option: &str, path: &Path) -> Result<SigningKey, Failure> {
+    read_key(option, path, SigningKey::from_pem)
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path).map_err(|error| unusable(path, &error))
+/// Loads all public keys of the file at `path`, which is the value of `option`.
+pub(crate) fn read_verifying_keys(option: &str, path: &Path) -> Result<Vec<VerifyingKey>, Failure> {
+    read_key(option, path, |text| VerifyingKey::parse_all(text))
 }
 
-fn unusable(path: &Path, error: &dyn std::error::Error) -> Failure {
-    Failure::Impossible(format!(
-        "failed to load the key {}: {error}",
-        path.display()
-    ))
+fn read_key<K>(
+    option: &str,
+    path: &Path,
+    parse: fn(&str) -> Result<K, smalti::Error>,
+) -> Result<K, Failure> {
+    // The value may be the key itself instead of a path, unless such a file exists.
+    let file = File::open(path).map_err(|error| {
+        Failure::Impossible(format!("failed to open the file of {option}: {error}"))
+    })?;
+    let unusable = |error: &dyn std::error::Error| {
+        let path = quote(&path.to_string_lossy());
+        Failure::Impossible(format!("failed to load {option} {path}: {error}"))
+    };
+    let text = read_text(file).map_err(|error| unusable(&error))?;
+    parse(&text).map_err(|error| unusable(&error))
+}
+
+fn read_text(input: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    input
+        .take(INPUT_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)?;
+    if bytes.len() > INPUT_BYTES_MAX {
+        let reason = format!("the input exceeds the maximum of {INPUT_BYTES_MAX} bytes");
+        return Err(io::Error::other(reason));
+    }
+    let text = String::from_utf8(bytes)
+        .ok()
+        .filter(|it| !it.contains('\0'));
+    text.ok_or_else(|| io::Error::other("expected UTF-8 text, but found UTF-16 or binary data"))
 }
 
 #[cfg(test)]

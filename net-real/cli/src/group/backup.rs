@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use smalti::admin::BackupInfo;
 use smalti::{GroupId, PeerId};
-use smalti_base::text::Name;
+use smalti_base::text::{Name, escape};
 use smalti_core::internal::BackupError;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
@@ -158,7 +158,7 @@ pub(super) async fn create(
     let shown = if options.is_piped() {
         "standard output".to_owned()
     } else {
-        options.file.display().to_string()
+        escape(&options.file.to_string_lossy())
     };
     if options.is_piped() && io::IsTerminal::is_terminal(&io::stdout()) {
         let message = "a backup is not written to a terminal; redirect standard output";

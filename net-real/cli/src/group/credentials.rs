@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use clap::Args;
 use smalti::collections::CollectionConfig;
 use smalti::groups::{GroupCredentials, GroupKey, WriteKey};
-use smalti::tickets::{Jwt, Ticket, Token, VerifyingKey};
+use smalti::tickets::{Jwt, KeySet, Ticket, Token};
 use smalti::{GroupId, PeerId, SecretKey, UniqueId};
 use smalti_core::internal::{OperationRefused, raw};
 
 use super::selector::GroupKind;
 use crate::observer::Observer;
+use crate::ticket::read_verifying_keys;
 use crate::{Failure, secret};
 
 /// The heading of these options in the help. `next_help_heading` would also apply to the arguments
@@ -30,7 +31,6 @@ pub(crate) struct CredentialArguments {
         hide_env_values = true,
         value_name = "SECRET"
     )]
-    #[arg(value_parser = secret::parse)]
     #[arg(help_heading = HEADING)]
     group_secret: Option<String>,
 
@@ -75,7 +75,6 @@ pub(crate) struct WriteKeyArguments {
         hide_env_values = true,
         value_name = "SECRET"
     )]
-    #[arg(value_parser = secret::parse)]
     #[arg(help_heading = HEADING)]
     write_key: Option<String>,
 
@@ -95,7 +94,7 @@ pub(crate) struct TicketOptions {
     ///
     /// Other users of this machine can read the command line, so prefer --operator-key-file.
     #[arg(long, env = "SMALTI_OPERATOR_KEY", hide_env_values = true)]
-    #[arg(value_name = "KEY", value_parser = secret::parse)]
+    #[arg(value_name = "KEY")]
     #[arg(help_heading = HEADING)]
     operator_key: Option<String>,
 
@@ -118,7 +117,6 @@ pub(crate) struct TicketOptions {
         hide_env_values = true,
         value_name = "TOKEN"
     )]
-    #[arg(value_parser = secret::parse)]
     #[arg(help_heading = HEADING)]
     ticket: Vec<String>,
 
@@ -128,7 +126,7 @@ pub(crate) struct TicketOptions {
     #[arg(help_heading = HEADING)]
     ticket_file: Vec<String>,
 
-    /// Verify the members' JWTs with this public key (PEM)
+    /// Verify the members' JWTs with these public keys (PEM or JWKS)
     #[arg(long, env = "SMALTI_TICKET_KEY", value_name = "FILE")]
     #[arg(help_heading = HEADING)]
     ticket_key: Option<PathBuf>,
@@ -171,13 +169,9 @@ impl Tickets {
             .map_err(|error| Failure::Impossible(format!("invalid ticket: {error}")))?;
         let mut validator = None;
         if let Some(path) = &arguments.ticket_key {
-            let unusable = |error: &dyn std::error::Error| {
-                Failure::Impossible(format!("failed to read {}: {error}", path.display()))
-            };
-            let pem = std::fs::read_to_string(path).map_err(|error| unusable(&error))?;
-            let key = VerifyingKey::from_pem(&pem).map_err(|error| unusable(&error))?;
+            let keys = KeySet::new(read_verifying_keys("--ticket-key", path)?);
             let issuers = arguments.ticket_issuer.iter();
-            let jwt = issuers.fold(Jwt::with_key(key), Jwt::allow_issuer);
+            let jwt = issuers.fold(Jwt::with_keys(&keys), Jwt::allow_issuer);
             validator = Some(
                 arguments
                     .ticket_audience

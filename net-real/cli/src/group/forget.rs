@@ -4,6 +4,7 @@
 
 use smalti::PeerId;
 use smalti::admin::Operation;
+use smalti_base::text::quote;
 
 use super::credentials::{Credentials, explain};
 use super::plan::list;
@@ -59,15 +60,16 @@ fn find_node(report: &Report, wanted: &str) -> Result<PeerId, String> {
     let begins = |peer: &PeerId| !wanted.is_empty() && peer.to_string().starts_with(wanted);
     let mut found = reachable.clone();
     found.retain(|peer| peer.short() == wanted || begins(peer));
+    let wanted = quote(wanted);
     match found[..] {
         [node] => Ok(node),
         [] => Err(format!(
-            "no reachable node matches '{wanted}'; the nodes are {}",
+            "no reachable node matches {wanted}; the nodes are {}",
             list(&reachable)
         )),
         _ => {
             let ids = Vec::from_iter(found.iter().map(PeerId::to_string)).join(", ");
-            Err(format!("several nodes match '{wanted}'; pass one of {ids}"))
+            Err(format!("several nodes match {wanted}; pass one of {ids}"))
         }
     }
 }

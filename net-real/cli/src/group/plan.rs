@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use smalti::admin::Operation;
 use smalti::groups::{Cursor, Generation};
 use smalti::{GroupId, PeerId};
+use smalti_base::text::quote;
 use smalti_core::internal::OperationRefused;
 
 use super::log::{self, RetentionChange};
@@ -363,7 +364,8 @@ fn resolve(group: &Group, wanted: &str) -> Result<(Vec<PeerId>, Operation, Strin
     .ok_or_else(|| {
         let all: Vec<String> = generations.iter().map(ToString::to_string).collect();
         let all = all.join(", ");
-        format!("'{wanted}' does not identify one generation of group {name}: choose from {all}")
+        let wanted = quote(wanted);
+        format!("{wanted} does not identify one generation of group {name}: choose from {all}")
     })
 }
 
@@ -428,13 +430,14 @@ fn find_voter(group: &Group, wanted: &str) -> Result<PeerId, String> {
     let found: Vec<&PeerId> = group.voters.iter().filter(matches).collect();
     let name = &group.name;
     let voters = list(&group.voters);
+    let wanted = quote(wanted);
     match found[..] {
         [voter] => Ok(*voter),
         [] => Err(format!(
-            "no voter of group {name} matches '{wanted}'; the voters are {voters}"
+            "no voter of group {name} matches {wanted}; the voters are {voters}"
         )),
         _ => Err(format!(
-            "several voters of group {name} match '{wanted}': {voters}"
+            "several voters of group {name} match {wanted}: {voters}"
         )),
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use smalti::admin::{Backup, BackupInfo};
 use smalti::primitives::{Name, WallTime};
 use smalti::{Digest, GroupId, PeerId, Random as _};
+use smalti_base::text::escape;
 use smalti_core::internal::BackupError;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncSeekExt, BufReader};
@@ -119,7 +120,7 @@ pub(super) async fn restore(
 }
 
 fn unreadable(options: BackupOptions<'_>, error: &dyn std::fmt::Display) -> Failure {
-    let file = options.file.display();
+    let file = escape(&options.file.to_string_lossy());
     Failure::Impossible(format!("failed to read the backup {file}: {error}"))
 }
 
@@ -203,8 +204,9 @@ async fn plan_all(
         // Safety: after a typing error, the command would replace the group that was to be kept.
         if !listed.iter().any(|(id, name)| selector.matches(*id, name)) {
             return Err(Failure::Impossible(format!(
-                "--except {text} selects no group of the backup; check the kind and the secrets, \
-                 or pass the group's full id"
+                "--except {} selects no group of the backup; check the kind and the secrets, or \
+                 pass the group's full id",
+                escape(text)
             )));
         }
         groups.remove(&selector.id);

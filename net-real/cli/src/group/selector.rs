@@ -9,6 +9,7 @@ use smalti::GroupId;
 use smalti::admin::GroupReport;
 use smalti::primitives::Name;
 use smalti_base::id::hex;
+use smalti_base::text::quote;
 use smalti_core::internal::raw::{self, CollectionKind};
 
 use super::credentials::Credentials;
@@ -91,8 +92,9 @@ impl Selector {
         }
         let (kind, name) = GroupKind::split(text).ok_or_else(|| {
             let kinds = KINDS.map(|(it, _)| it).join(", ");
+            let text = quote(text);
             format!(
-                "'{text}' does not identify a group; pass KIND:NAME, or the full id that `smalti \
+                "{text} does not identify a group; pass KIND:NAME, or the full id that `smalti \
                  inspect --json` shows. KIND is one of {kinds}."
             )
         })?;
@@ -186,19 +188,20 @@ pub(crate) fn search(claims: &[Claim], wanted: &str) -> Result<Selector, String>
     // id of the real group.
     let is_id = !by_id.is_empty() && (by_name.is_empty() || wanted.len() >= SHORT_ID_LEN);
     let found = if is_id { by_id } else { by_name };
+    let wanted = quote(wanted);
     match found.first() {
         Some(id) if found.len() == 1 => Ok((*id).into()),
         Some(_) => Err(format!(
-            "several groups are called '{wanted}'; pass the id of one: {}",
+            "several groups are called {wanted}; pass the id of one: {}",
             list(&found)
         )),
         None if claims.is_empty() => Err(format!(
-            "there is no group '{wanted}': no reachable peer has opened a group"
+            "there is no group {wanted}: no reachable peer has opened a group"
         )),
         None => {
             let names: BTreeSet<String> = claims.iter().map(|it| it.name.to_string()).collect();
             let names = Vec::from_iter(names).join(", ");
-            Err(format!("there is no group '{wanted}', only {names}"))
+            Err(format!("there is no group {wanted}, only {names}"))
         }
     }
 }

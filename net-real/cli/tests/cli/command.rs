@@ -38,12 +38,12 @@ impl Node {
         Self::spawn(command)
     }
 
-    pub(crate) fn spawn(mut command: Command) -> Self {
-        let mut process = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+    pub(crate) fn spawn(command: Command) -> Self {
+        Self::spawn_with_log(command, Stdio::null())
+    }
+
+    pub(crate) fn spawn_with_log(mut command: Command, log: Stdio) -> Self {
+        let mut process = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let mut line = String::new();
         let stdout = process.stdout.take().unwrap();
         BufReader::new(stdout).read_line(&mut line).unwrap();
@@ -731,6 +731,9 @@ fn tokens_are_issued_and_shown() {
     std::fs::write(&other, &key).unwrap();
     std::fs::write(&other, printed(&["key", "--of", &other]).1).unwrap();
     assert_eq!(printed(&["show", token.trim(), "--key", &other]).0, Some(1));
+    let both = [&other, &public].map(|path| std::fs::read_to_string(path).unwrap());
+    std::fs::write(&other, both.concat()).unwrap();
+    assert_eq!(printed(&["show", token.trim(), "--key", &other]).0, Some(0));
     assert_eq!(printed(&["show", "nonsense"]).0, Some(1));
 }
 
