@@ -1,11 +1,13 @@
-//! Parses arbitrary bytes as a token, and as a message of the ticket exchange.
+//! Parses arbitrary bytes as a token, as a key file, and as a message of the ticket exchange.
 //!
 //! Parsing must terminate, never panic, and be deterministic. A token is accepted only if the key
-//! has signed it.
+//! has signed it. A key that loads can be exported and loaded again.
 
 use smalti::discovery::{PeerAddr, PeerEntry};
 use smalti::primitives::WallTime;
-use smalti::tickets::{Holder, Jwt, JwtTicketBuilder, SigningKey, TicketValidator, Token};
+use smalti::tickets::{
+    Holder, Jwt, JwtTicketBuilder, SigningKey, TicketValidator, Token, VerifyingKey,
+};
 use smalti::{NetworkId, PeerId, SecretKey};
 use smalti_base::wire;
 use smalti_discovery::tickets::TicketMessage;
@@ -34,6 +36,7 @@ fn valid_token() -> Vec<u8> {
 /// # Panics
 /// Panics if a property is violated.
 pub fn run(input: &[u8]) {
+    load_keys(input);
     if let Ok(message) = wire::decode::<TicketMessage>(input) {
         let encoded = wire::encode(&message).expect("a decoded message can be encoded");
         assert_eq!(wire::decode(&encoded), Ok(message));
@@ -56,6 +59,40 @@ pub fn run(input: &[u8]) {
     assert_eq!(Token::parse(input).as_ref(), Ok(&token));
 }
 
+fn load_keys(input: &[u8]) {
+    // The messages have no part of the input, so their length does not depend on it.
+    let check = |error: smalti::Error| assert!(error.to_string().len() < 256, "{error}");
+    let public = VerifyingKey::parse_all(input).map_err(check);
+    let mut keys = public.unwrap_or_default();
+    if let Ok(key) = SigningKey::from_pem(&String::from_utf8_lossy(input)).map_err(check) {
+        let pem = key.to_pem().expect("a loaded key is not an HMAC key");
+        let again = SigningKey::from_pem(&pem).expect("an exported key loads");
+        let token = Token::parse(&JwtTicketBuilder::new(again).build(&node()).data);
+        assert!(token.is_ok_and(|token| token.is_signed_by(&key.verifying_key())));
+        keys.push(key.verifying_key());
+    }
+    for key in keys {
+        let pem = key.to_pem().expect("a loaded key is a public key");
+        let again = VerifyingKey::from_pem(&pem).expect("an exported key loads");
+        assert_eq!(again.to_pem(), Some(pem));
+    }
+}
+
+/// Returns a file of each format, from the tests of the key loaders.
+fn key_files() -> impl Iterator<Item = Seed> {
+    let files = include_str!("../../net-real/src/tickets/formats/openssl.json");
+    let files: serde_json::Value = serde_json::from_str(files).expect("the file is JSON");
+    let names = "certificate_ed25519 certificate_v1_p256 jwks p384 pkcs1 pkcs1_public \
+                 pkcs8_ed25519 sec1_p256";
+    names.split(' ').map(move |name| {
+        let file = &files[name];
+        let text = file
+            .as_str()
+            .map_or_else(|| file.to_string(), str::to_owned);
+        (name.to_owned(), text.into_bytes())
+    })
+}
+
 /// Returns the initial corpus.
 #[must_use]
 pub fn seeds() -> Vec<Seed> {
@@ -64,7 +101,7 @@ pub fn seeds() -> Vec<Seed> {
     let other = other.audience("x").issued_at(WallTime::from_micros(0));
     let shown = TicketMessage::Response(vec![valid_token().into(), vec![1, 2].into()]);
     let message = |message| wire::encode(&message).expect("a message can be encoded");
-    vec![
+    let mut seeds = vec![
         ("good".to_owned(), valid_token()),
         ("secret".to_owned(), other.build(&node()).data.to_vec()),
         (
@@ -72,5 +109,7 @@ pub fn seeds() -> Vec<Seed> {
             message(TicketMessage::Request(Jwt::CLASS)),
         ),
         ("show".to_owned(), message(shown)),
-    ]
+    ];
+    seeds.extend(key_files());
+    seeds
 }
