@@ -397,6 +397,7 @@ impl RaftCluster {
         let InFlightMessage {
             from, to, envelope, ..
         } = packet;
+        self.watch_arrival(to, &envelope.message);
         let departed = self.node(to).departed.as_ref();
         match departed.map(|departed| departed.handle(&envelope)) {
             None => ctx.deliver(to, Input::Message(peers::peer(from), envelope)),

@@ -7,6 +7,7 @@ use smalti_consensus::config::ReachedLimits;
 use smalti_consensus::driver::{Role, Status};
 use smalti_consensus::entries::GenerationPhase;
 use smalti_consensus::ids::{Generation, Position, Term};
+use smalti_consensus::messages::{Merge, Message};
 use smalti_consensus::testing::Registers;
 use smalti_sim::NodeIndex;
 use smalti_sim::time::SimTime;
@@ -36,7 +37,7 @@ pub(super) struct Watch {
     pub(super) missing_peers: BTreeSet<PeerId>,
     /// Whether the member reports a lost quorum without any member that could still return.
     pub(super) reports_permanent_loss: bool,
-    /// The generation in which the member has reported a stale copy.
+    /// The generation in which the member has learned that its copy is stale.
     pub(super) stale_in: Option<Generation>,
     /// The limits of replication that have been reported as coverage points.
     reached_limits: ReachedLimits,
@@ -55,6 +56,19 @@ impl Watch {
 }
 
 impl RaftCluster {
+    /// Records whether `message` tells a member without a leader that an unrelated generation has
+    /// writes. That generation may end before the member reports it.
+    pub(super) fn watch_arrival(&mut self, node: NodeIndex, message: &Message) {
+        let seen = &self.harness.node(&peer(node)).seen;
+        if let Message::Merge(Merge::Summary { summary, .. }) = message
+            && let Some(ours) = seen.generation.filter(|_| seen.leader.is_none())
+            && !ours.shares_origin(summary.generation)
+            && summary.latest_write().is_some()
+        {
+            self.watches[node.0 as usize].stale_in = Some(ours);
+        }
+    }
+
     /// Checks a step of a node, and answers the reads that have become ready.
     pub(super) fn check_step(&mut self, node: NodeIndex, machine: &MemberDriver, now: SimTime) {
         let status = machine.status();
