@@ -7,6 +7,12 @@ use super::context::FAILOVER;
 use super::journal::{FaultRecord, HandleRole, Journal, Period, ProcessRecord, Stamp};
 use super::reach::{CLOCK_STEP, DISCOVERY};
 
+/// Returns the period in which the end of a node may be known on only one side of `hiding`.
+fn surroundings(hiding: &FaultRecord) -> Period {
+    let before = hiding.period.from.minus(FAILOVER);
+    before.until(hiding.period.until.plus(FAILOVER))
+}
+
 impl Journal {
     /// Returns whether the faults that began by `until` permit two active generations. One
     /// partition of any length does not.
@@ -20,6 +26,7 @@ impl Journal {
             let mut others = faults().filter(|other| coincide(hiding, other));
             self.may_lose_known_voters(hiding)
                 || self.may_lose_tables(others.clone())
+                || self.may_end_seats(hiding)
                 || others.any(|other| self.may_divide_seats(hiding, other))
         };
         faults().any(|fault| self.prevents_meeting(fault))
@@ -36,15 +43,32 @@ impl Journal {
         self.setup.uses_seats() && processes.any(is_new)
     }
 
-    /// Returns whether `other` can end the seats of one side, or makes the partition `hiding` a
-    /// partial or a different one.
+    /// Returns whether shutdowns can end all seats on one side of `hiding`. A crashed node ends only
+    /// by a restart, which [`prevents_meeting`](Self::prevents_meeting) covers.
+    fn may_end_seats(&self, hiding: &FaultRecord) -> bool {
+        let nearby = surroundings(hiding);
+        let shutdowns = self.faults.iter().filter(|fault| {
+            let start = fault.period.from;
+            fault.action == NodeAction::Shutdown && nearby.contains(start.until(start))
+        });
+        let ended: BTreeSet<usize> = shutdowns.map(|fault| fault.node).collect();
+        // Three nodes that have met have three seats. A side removes the unreachable one only if it
+        // has the other two.
+        let has_met = |process: &&ProcessRecord| {
+            process.started.plus(DISCOVERY) <= hiding.period.from
+                && nearby.from < process.stopped
+        };
+        let has_three_seats = self.processes.iter().filter(has_met).count() >= 3;
+        self.setup.uses_seats() && ended.len() > usize::from(has_three_seats)
+    }
+
+    /// Returns whether `other` makes the partition `hiding` a partial or a different one.
     fn may_divide_seats(&self, hiding: &FaultRecord, other: &FaultRecord) -> bool {
         let [first, second] = [hiding, other].map(|it| it.period.from.time);
         let is_same_partition = [hiding.action, other.action] == [NodeAction::Partition; 2]
             && self.setup.share_far_side(hiding.node, other.node)
             && first.abs_diff(second) <= CLOCK_STEP;
-        self.setup.uses_seats()
-            && (other.action == NodeAction::Shutdown || (other.hides_node() && !is_same_partition))
+        self.setup.uses_seats() && other.hides_node() && !is_same_partition
     }
 
     /// Returns whether `faults` restart a quorum of the bootstrap peers without their state.
@@ -59,15 +83,14 @@ impl Journal {
     /// Returns whether all voters of an in-memory group that a bootstrap peer or a member knows can
     /// have ended around the time of `hiding`.
     fn may_lose_known_voters(&self, hiding: &FaultRecord) -> bool {
-        let before = hiding.period.from.minus(FAILOVER);
-        let nearby: Period = before.until(hiding.period.until.plus(FAILOVER));
+        let nearby = surroundings(hiding);
         let voters = self.handles.iter().filter(|handle| {
             matches!(handle.role, HandleRole::Writer | HandleRole::Joiner)
                 && self.may_end_in(handle, nearby)
         });
         let ended: BTreeSet<usize> = voters.map(|it| self.process(it.process).node).collect();
         // Two writers have a single voter, so three voters can shrink to one that ends next.
-        let has_three_voters = self.writer_nodes(before.until(before)).len() >= 3;
+        let has_three_voters = self.writer_nodes(nearby.from.until(nearby.from)).len() >= 3;
         !self.setup.is_durable && ended.len() > usize::from(has_three_voters)
     }
 }
