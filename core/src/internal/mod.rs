@@ -17,7 +17,9 @@ pub use crate::connections::{LinkError, PeerPath};
 pub use crate::discovery::cli::{CLI_TAG, lasting_peers};
 pub use crate::groups::admin::backup::BackupError;
 pub use crate::groups::admin::operation::OperationRefused;
-use crate::network::KeyOrigin;
+pub use crate::groups::commands::{AdvisedCommand, complete_commands};
+use crate::network::{Clock, KeyOrigin};
+use crate::runtime::BoxFuture;
 use crate::streams::ProducerBuilder;
 use crate::{Datum, Network, NetworkBuilder};
 
@@ -44,6 +46,15 @@ pub const fn with_wire_version(mut builder: NetworkBuilder, newest: WireVersion)
 #[must_use]
 pub fn has_fresh_key(network: &Network) -> bool {
     network.local().has_fresh_key()
+}
+
+/// Runs `work` like [`crate::runtime::run_blocking`], on the runtime of the node that owns `clock`.
+pub fn run_blocking<T: Send + 'static>(
+    clock: &Clock,
+    name: &'static str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> BoxFuture<'static, Option<T>> {
+    crate::runtime::run_blocking(clock.runtime(), name, work)
 }
 
 /// Returns whether the connection to `peer` is direct or relayed, or `None` if there is none.

@@ -1,5 +1,6 @@
 //! The status and the events of a group, which its worker publishes and its handles read.
 
+pub(crate) mod commands;
 pub(super) mod event;
 pub(super) mod generation_changes;
 pub(super) mod health;

@@ -1,22 +1,45 @@
 //! Logs the state changes of a group for operators. `docs/src/monitoring.md` has an example.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{GroupId, PeerId};
 use smalti_base::text::Name;
 use smalti_base::time::Instant;
 use smalti_consensus::config::LeadershipPreference;
 use smalti_consensus::driver::{Event, Status, TransferError};
 use smalti_consensus::ids::Term;
 
+use crate::groups::commands::complete_commands;
 use crate::groups::error::Stopped;
 use crate::groups::status::GroupStatus;
 use crate::task::log_limit::LogLimit;
 use crate::task::{Tasks, warn_limited};
 
+/// The group that a log line refers to. It is displayed as its name.
+#[derive(Clone)]
+pub(in crate::groups) struct LoggedGroup {
+    pub(super) id: GroupId,
+    pub(super) name: Name,
+}
+
+impl LoggedGroup {
+    /// Returns `advice` with commands that can be run as they are. They select the group by its id,
+    /// which needs neither quotes nor the group's secrets.
+    pub(super) fn with_commands(&self, advice: impl fmt::Display) -> String {
+        complete_commands(&advice.to_string(), |it| it.for_group(self.id))
+    }
+}
+
+impl fmt::Display for LoggedGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name.fmt(f)
+    }
+}
+
 /// The state of a group as it was last logged.
 pub(in crate::groups) struct GroupLog {
-    group: Name,
+    pub(super) group: LoggedGroup,
     preference: LeadershipPreference,
     /// The voters that were logged as unreachable.
     unreachable: BTreeSet<PeerId>,
@@ -46,7 +69,7 @@ fn leadership(status: &GroupStatus) -> Option<(PeerId, Term)> {
 }
 
 impl GroupLog {
-    pub(in crate::groups) fn new(group: Name, status: &Status<'_>) -> Self {
+    pub(in crate::groups) fn new(group: LoggedGroup, status: &Status<'_>) -> Self {
         Self {
             group,
             preference: status.preference,
@@ -154,15 +177,20 @@ impl GroupLog {
             tracing::error!(
                 %group,
                 "a majority of the known voters has ended; repair any partition, and then run \
-                 `smalti group recover`"
+                 `smalti group recover {}`",
+                group.id
             );
         }
         match after.conflict {
             unchanged if unchanged == before.conflict => {}
             Some(conflict) if after.is_sealed() => {
+                let conflict = group.with_commands(conflict);
                 tracing::error!(%group, %conflict, "lost a conflict, rejecting commands");
             }
-            Some(conflict) => tracing::warn!(%group, %conflict, "another generation is sealed"),
+            Some(conflict) => {
+                let conflict = group.with_commands(conflict);
+                tracing::warn!(%group, %conflict, "another generation is sealed");
+            }
             None if before.is_sealed() => tracing::info!(%group, "conflict resolved"),
             None => {}
         }

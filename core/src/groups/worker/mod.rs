@@ -50,7 +50,7 @@ use super::status::generation_changes::GenerationChanges;
 use super::worker::announcement::Announcement;
 use super::worker::calls::{Outcomes, PendingCalls};
 use super::worker::inbox::{Event, LeaveRequest, MessageBytes};
-use super::worker::log::GroupLog;
+use super::worker::log::{GroupLog, LoggedGroup};
 use super::worker::query::{Consistency, Query, QueryState};
 use super::worker::transfers::Transfers;
 use super::worker::waiting::WaitTracker;
@@ -203,7 +203,13 @@ impl GroupWorker {
             reported_voters: None,
             published: GroupStatus::new(),
             leader: ElectionTimer::default(),
-            log: GroupLog::new(parts.name.clone(), &parts.machine.status()),
+            log: GroupLog::new(
+                LoggedGroup {
+                    id: parts.group,
+                    name: parts.name.clone(),
+                },
+                &parts.machine.status(),
+            ),
             transfers: Transfers::default(),
             written: WriteId::default(),
             events: Vec::new(),
@@ -603,7 +609,7 @@ impl GroupWorker {
                 .set_snapshots(self.parts.group, snapshots);
         }
         let own = waiting::of_member(&self.parts.machine, &status);
-        let waiting = self.wait.update(now, &self.parts.name, own);
+        let waiting = self.wait.update(now, &self.log.group, own);
         let is_current =
             status.flags.is_current && self.undecodable_values == 0 && !status.flags.is_passive;
         self.parts.outputs.set_current(is_current);

@@ -1,10 +1,11 @@
 //! Tracks and logs why a node can neither join nor create a group.
 
-use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::creation::Waiting;
 use smalti_consensus::driver::Status;
 use smalti_consensus::group::GroupMachine;
+
+use super::log::LoggedGroup;
 
 /// Shorter waits are a normal part of creation, and are not logged.
 const LOGS_AFTER: Duration = Duration::from_secs(1);
@@ -27,7 +28,7 @@ impl WaitTracker {
     pub(in crate::groups) fn update(
         &mut self,
         now: Instant,
-        group: &Name,
+        group: &LoggedGroup,
         of_member: Option<Waiting>,
     ) -> Option<Waiting> {
         let Some(reason) = of_member.or_else(|| self.reported.clone()) else {
@@ -45,6 +46,7 @@ impl WaitTracker {
         let entry = Some((reason.clone(), is_warning));
         if waited >= LOGS_AFTER && self.logged != entry {
             self.logged = entry;
+            let reason = group.with_commands(&reason);
             if is_warning {
                 tracing::warn!(%group, %reason, "still waiting for a group");
             } else {
@@ -87,7 +89,7 @@ const fn is_planned(reason: &Waiting) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use smalti_base::id::PeerId;
+    use smalti_base::id::{GroupId, PeerId};
 
     use super::*;
 
@@ -95,6 +97,10 @@ mod tests {
     fn only_the_time_after_a_planned_wait_counts_towards_a_warning() {
         let mut tracker = WaitTracker::default();
         let peer = PeerId::from_bytes([1; 32]);
+        let group = LoggedGroup {
+            id: GroupId::named("orders"),
+            name: "orders".into(),
+        };
         for (seconds, reason, warns) in [
             (0, Waiting::ColdStart(peer), false),
             (44, Waiting::ColdStart(peer), false),
@@ -104,7 +110,7 @@ mod tests {
         ] {
             let now = Instant::ZERO + Duration::from_secs(seconds);
             tracker.reported = Some(reason);
-            tracker.update(now, &"orders".into(), None);
+            tracker.update(now, &group, None);
             assert_eq!(
                 matches!(tracker.logged, Some((_, true))),
                 warns,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti::PeerId;
 use smalti::groups::Unavailable;
+use smalti_core::internal;
 
 use super::{Group, Member, Peer, Report, Stranded};
 use crate::group::{Credentials, argument};
@@ -101,25 +102,12 @@ fn outage(down: &BTreeSet<PeerId>, affected: &[&Group]) -> Option<String> {
     Some(format!("{}; {remedy}", parts.join("; ")))
 }
 
-/// Replaces each `smalti group` command in `text` with one command for each of the `groups`. The
-/// library's advice omits the group, or has the placeholder `GROUP`.
+/// Replaces each `smalti group` command in `text` with one command for each of the `groups`.
 fn complete_commands(text: &str, groups: &[&Group]) -> String {
-    const START: &str = "`smalti group ";
-    let mut parts = text.split(START);
-    let mut completed = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (command, after) = part.split_once('`').unwrap_or((part, ""));
-        let (action, rest) = command.split_at(command.find(' ').unwrap_or(command.len()));
-        let rest = match rest.strip_prefix(" GROUP").unwrap_or(rest) {
-            "" if action == "restore" => " FILE",
-            rest => rest,
-        };
-        let groups = BTreeMap::from_iter(groups.iter().map(|it| (it.id, it)));
-        let command = |group: &&Group| format!("{START}{action} {}{rest}`", group.argument());
-        completed += &list(groups.into_values().map(command).collect());
-        completed += after;
-    }
-    completed
+    let groups = BTreeMap::from_iter(groups.iter().map(|it| (it.id, it.argument())));
+    internal::complete_commands(text, |command| {
+        list(groups.values().map(|it| command.for_group(it)).collect())
+    })
 }
 
 fn disk_problem(peer: &Peer) -> Option<String> {

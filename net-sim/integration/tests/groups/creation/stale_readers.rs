@@ -147,6 +147,7 @@ fn assert_reported_command_ends_wait(cause: RecreationCause) {
         for part in [stale.voter.short(), command] {
             assert!(text.borrow().contains(&part), "{part} is not in: {text:?}");
         }
+        text.replace_with(|it| it.replace("GROUP", &stale.creator.group_id().to_string()));
         let operator = cluster.node(OPERATOR);
         let inspection = operator.admin().inspect(cluster.id(READER)).await?;
         let expected = Unavailable::CreatedAgain {

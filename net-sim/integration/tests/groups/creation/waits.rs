@@ -47,6 +47,8 @@ fn assert_create_ends_wait(
         for part in missing.iter().map(PeerId::short).chain(remedies) {
             assert!(text.borrow().contains(&part), "{part} is not in: {reason}");
         }
+        let command = format!("`smalti group create {}`", map.group_id());
+        text.replace_with(|it| it.replace("`smalti group create`", &command));
         let operator = cluster.node(OPERATOR);
         let inspection = operator.admin().inspect(cluster.id(WAITER)).await?;
         let expected = Unavailable::Forming(Some(reason));
