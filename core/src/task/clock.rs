@@ -32,6 +32,10 @@ impl Clock {
         Self(tasks)
     }
 
+    pub(crate) fn runtime(&self) -> &dyn crate::runtime::Runtime {
+        &**self.0.runtime()
+    }
+
     /// Returns the monotonic time, which starts at approximately zero when the node starts and
     /// never decreases.
     #[must_use]

@@ -14,6 +14,7 @@
 //! whether it runs in a trust domain. `examples/tdx/image` packages the binary as a guest image.
 
 use std::error::Error;
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -25,7 +26,8 @@ use smalti::collections::Map;
 use smalti::declare::{CollectionWriter, StreamConsumer, StreamProducer};
 use smalti::discovery::BootstrapPeer;
 use smalti::tickets::tdx::{
-    Measurement, Measurements, SoftwarePlatform, Tdx, TdxNode, use_platform,
+    Measurement, Measurements, Quoter, SoftwarePlatform, Tdx, TdxNode, TrustedServices,
+    use_platform,
 };
 use smalti::{Network, collection, stream};
 
@@ -61,6 +63,9 @@ struct Options {
     /// Emulate running inside a trust domain (requires --software).
     #[arg(long, requires = "software")]
     inside: bool,
+    /// Write a quote to standard output and exit. Fetching the collateral requires one.
+    #[arg(long)]
+    quote: bool,
     /// The measurement of the firmware (MRTD) that consumers must run [default: any].
     #[arg(long, value_name = "HEX")]
     mrtd: Option<Measurement>,
@@ -89,8 +94,17 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<(), Box<dyn Error>> {
-    if let Some(file) = &options.software {
-        let machine = SoftwarePlatform::stored_in(file, Measurements::default())?;
+    let emulate = |file| SoftwarePlatform::stored_in(file, Measurements::default());
+    let machine = options.software.map(emulate).transpose()?;
+    if options.quote {
+        let quote = match machine {
+            Some(machine) => machine.quote(&[0; 64])?,
+            None => TrustedServices::default().quote(&[0; 64])?,
+        };
+        std::io::stdout().write_all(&quote)?;
+        return Ok(std::io::stdout().flush()?);
+    }
+    if let Some(machine) = machine {
         let platform = if options.inside {
             machine.platform()?
         } else {

@@ -101,3 +101,19 @@ fn only_a_trusted_domain_receives_secrets() {
         std::fs::remove_file(file).unwrap();
     }
 }
+
+#[test]
+fn a_quote_is_printed_for_fetching_the_collateral() {
+    let keys = std::env::temp_dir().join(format!("smalti-tdx-quote-{}", std::process::id()));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tdx-example"));
+    let output = command
+        .args(["--quote", "--software"])
+        .arg(&keys)
+        .output()
+        .unwrap();
+    std::fs::remove_file(keys).unwrap();
+    assert!(output.status.success(), "{output:?}");
+    // The header has the version, the type of the key and the type of the TEE.
+    assert!(output.stdout.starts_with(&[4, 0, 2, 0, 0x81]));
+    assert!(output.stdout.ends_with(b"-----END CERTIFICATE-----\n"));
+}

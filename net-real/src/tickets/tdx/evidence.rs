@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use dcap_qvl::QuoteCollateralV3;
+use dcap_qvl::quote::Quote;
 use serde::{Deserialize, Serialize};
 use smalti_base::id::{Digest, NetworkId, PeerId};
 use smalti_base::time::WallTime;
@@ -22,16 +23,30 @@ impl Evidence {
         quote: Vec<u8>,
         collateral: &QuoteCollateralV3,
     ) -> serde_json::Result<Self> {
+        // A validator of 0.1.0 uses the collateral as it receives it.
+        let collateral = serde_json::to_string(&fit(collateral.clone(), &quote))?;
         Ok(Self {
             generated_at,
             quote: quote.into(),
-            collateral: serde_json::to_string(collateral)?,
+            collateral,
         })
     }
 
     pub(super) fn collateral(&self) -> serde_json::Result<QuoteCollateralV3> {
-        serde_json::from_str(&self.collateral)
+        // A node of 0.1.0 sends the collateral as it has read it.
+        Ok(fit(serde_json::from_str(&self.collateral)?, &self.quote))
     }
+}
+
+/// Removes the machine's certificate (PCK) from `collateral` if `quote` has its own.
+///
+/// The collateral contains the certificate of the machine for which it was fetched, which the
+/// verifier would prefer. The rest of it applies to all machines of that model.
+fn fit(mut collateral: QuoteCollateralV3, quote: &[u8]) -> QuoteCollateralV3 {
+    collateral
+        .pck_certificate_chain
+        .take_if(|_| Quote::parse(quote).is_ok_and(|quote| quote.raw_cert_chain().is_ok()));
+    collateral
 }
 
 /// Returns the report data for a node's quote. It binds the quote to the key that the node proves

@@ -2,12 +2,11 @@
 
 use std::io;
 
-use dcap_qvl::quote::Quote;
 use smalti_base::error::{Error, ErrorKind};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
 use smalti_core::Network;
-use smalti_core::network::Clock;
+use smalti_core::internal::run_blocking;
 use smalti_core::tickets::Ticket;
 
 use super::evidence::{Evidence, report_data};
@@ -104,28 +103,32 @@ impl TdxHandle {
     }
 
     /// Returns whether this process runs in a trust domain that can generate quotes.
+    ///
+    /// Until the platform has generated its first quote, this method requests one, and blocks the
+    /// thread for up to 30 s. [`measurements`](Self::measurements) returns the cause of a failure.
     #[must_use]
     pub fn available(&self) -> bool {
-        self.platform.quoter.quote(&[0; 64]).is_ok()
+        self.platform.first_measurements().is_ok()
     }
 
     /// Returns the measurements of the trust domain in which this process runs.
     ///
     /// Print them to find the values that peers pass to [`Tdx::require_mrtd`] and related methods.
+    /// Each call generates a quote, and blocks the thread for up to 30 s.
     ///
     /// # Errors
     /// Fails if the process does not run in a trust domain, or cannot obtain a quote.
     pub fn measurements(&self) -> io::Result<Measurements> {
-        measurements_on(&self.platform)
+        Ok(self.platform.quote(&[0; 64])?.measurements)
     }
 
     /// Generates a quote for this node, presents it to peers that require one, and renews it before
-    /// it expires.
+    /// it expires. Quotes are generated on a blocking thread.
     ///
     /// # Errors
     /// Fails if the node's key was not generated at this startup and
     /// [`allow_stored_key`](Self::allow_stored_key) was not called. Also fails if the
-    /// first ticket cannot be obtained or added.
+    /// first ticket cannot be obtained or added, or if the platform returns no TDX quote.
     ///
     /// # Cancel safety
     /// If the future is dropped, no ticket is added and no renewal is scheduled.
@@ -156,24 +159,31 @@ impl TdxHandle {
         let peer = self.network.local().id();
         let network = self.network.network_id();
         let fetch = move || {
-            let ticket = attest(&clock, &platform, lifetime, |generated_at| {
-                report_data(&peer, &network, generated_at)
-            });
-            std::future::ready(ticket)
+            let platform = platform.clone();
+            let generated_at = clock.wall();
+            let data = report_data(&peer, &network, generated_at);
+            // A quote takes longer than a failover, so it must not pause the node's tasks.
+            let work = move || attest(&platform, generated_at, lifetime, &data);
+            let ticket = run_blocking(&clock, "generate a TDX quote", work);
+            let failure = || {
+                Err(io::Error::other(
+                    "the task that generates the quote has failed",
+                ))
+            };
+            async move { ticket.await.unwrap_or_else(failure) }
         };
         self.network.discovery().renew_ticket(fetch).await
     }
 }
 
 fn attest(
-    clock: &Clock,
     platform: &Platform,
+    generated_at: WallTime,
     lifetime: Duration,
-    report_data: impl Fn(WallTime) -> [u8; 64],
+    report_data: &[u8; 64],
 ) -> io::Result<Ticket> {
-    let generated_at = clock.wall();
-    let quote = platform.quoter.quote(&report_data(generated_at))?;
-    let evidence = Evidence::new(generated_at, quote, &platform.quoter.collateral()?)?;
+    let quote = platform.quote(report_data)?.bytes;
+    let evidence = Evidence::new(generated_at, quote, &platform.collateral()?)?;
     let data = wire::encode(&evidence).map_err(io::Error::other)?;
     let any_machine = Tcb::up_to_date()
         .or_to_be_configured()
@@ -192,17 +202,4 @@ fn attest(
         }
     };
     Ok(Ticket::new(Tdx::CLASS, data).expiring_at(expires))
-}
-
-/// Returns the measurements of the trust domain in which this process runs.
-pub(super) fn own_measurements() -> io::Result<Measurements> {
-    measurements_on(platform())
-}
-
-pub(super) fn measurements_on(platform: &Platform) -> io::Result<Measurements> {
-    let quote = platform.quoter.quote(&[0; 64])?;
-    let quote = Quote::parse(&quote).map_err(|error| io::Error::other(error.to_string()))?;
-    let report = quote.report.as_td10();
-    let report = report.ok_or_else(|| io::Error::other("the quote is not a TDX quote"))?;
-    Ok(Measurements::of(report))
 }

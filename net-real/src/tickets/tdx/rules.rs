@@ -14,7 +14,6 @@ use smalti_core::tickets::{Expiration, Holder, InvalidTicket, TicketClass, Ticke
 
 use super::evidence::{Evidence, report_data};
 use super::measurement::{Measurement, Measurements, Register};
-use super::node::own_measurements;
 use super::platform::{Platform, platform};
 
 /// The maximum clock skew between a trust domain and a validator.
@@ -30,6 +29,13 @@ const REVALIDATION_INTERVAL: Duration = Duration::from_secs(3_600);
 ///
 /// Validation contacts no server, because the ticket includes Intel's collateral. The ticket
 /// expires when the collateral does.
+///
+/// The `require_own_*` methods use the first quote of the [process-wide platform][use_platform].
+/// Call [`install_own_ticket`][install] before them. Otherwise, they block the thread for up to
+/// 30 s to generate that quote, and the validator rejects all peers if this fails.
+///
+/// [use_platform]: super::use_platform
+/// [install]: super::TdxHandle::install_own_ticket
 ///
 /// # Examples
 /// ```no_run
@@ -88,8 +94,8 @@ impl Variant {
     /// Describes the first requirement that `measured` does not meet, if any.
     fn mismatch(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
-            let reason =
-                "this node's own measurements are required, but it does not run in a trust domain";
+            let reason = "this node's own measurements are required, but it does not run in a \
+                          trust domain, or obtained no quote when the validator was created";
             return Some(reason.to_owned());
         }
         let mut required = self.required.iter();
@@ -133,6 +139,10 @@ impl Tcb {
     /// That date is when the machine's latest fixes were released. The machine becomes out of date
     /// only months later, so a short `timeout` would already have elapsed by then. One year is a
     /// reasonable starting point.
+    ///
+    /// A trust domain that was launched on an out-of-date machine counts as out of date until it
+    /// restarts, even if the machine has been updated since (`TDRelaunchAdvised`). A machine that
+    /// also needs configuration requires [`or_to_be_configured`](Self::or_to_be_configured) too.
     pub const fn or_out_of_date_for(mut self, timeout: Duration) -> Self {
         self.out_of_date_for = Some(timeout);
         self
@@ -159,6 +169,22 @@ impl Tcb {
         self
     }
 
+    /// Checks verified claims against this policy, at `now` seconds since the Unix epoch.
+    pub(super) fn appraise(&self, claims: &QuoteClaims, now: u64) -> Result<(), String> {
+        let verdict = self.policy(now).validate(claims);
+        verdict.map_err(|error| format!("{error:#}"))?;
+        // `QuotePolicy` sets no time limit for these statuses. An update of the host does not undo
+        // an earlier attack on a trust domain, so it must not extend the grace period.
+        let grace = self.out_of_date_for.unwrap_or_default().as_secs();
+        let deadline = claims.platform.tcb_date_tag.saturating_add(grace);
+        if needs_relaunch(claims.tcb.status) && deadline < now {
+            return Err(
+                "the trust domain was launched on a TCB that is too old; restart it".into(),
+            );
+        }
+        Ok(())
+    }
+
     fn policy(&self, now: u64) -> QuotePolicy {
         // Relax the strict policy for cloud machines, which have multiple sockets, have their keys
         // cached by Intel, and use hyperthreading.
@@ -176,14 +202,37 @@ impl Tcb {
         if let Some(timeout) = self.out_of_date_for {
             policy = policy
                 .allow_status(TcbStatus::OutOfDate)
+                .allow_status(TcbStatus::TDRelaunchAdvised)
                 .platform_grace_period(timeout)
                 .qe_grace_period(timeout);
+            if self.needs_configuration {
+                policy = policy
+                    .allow_status(TcbStatus::OutOfDateConfigurationNeeded)
+                    .allow_status(TcbStatus::TDRelaunchAdvisedConfigurationNeeded);
+            }
         }
         match self.min_evaluation {
             Some(number) => policy.min_tcb_eval_data_number(number),
             None => policy,
         }
     }
+}
+
+/// Returns whether the machine is up to date, but was not when it launched the trust domain.
+const fn needs_relaunch(status: TcbStatus) -> bool {
+    matches!(
+        status,
+        TcbStatus::TDRelaunchAdvised | TcbStatus::TDRelaunchAdvisedConfigurationNeeded
+    )
+}
+
+/// Returns whether a policy accepts `status` only during a grace period.
+pub(super) const fn has_grace_period(status: TcbStatus) -> bool {
+    needs_relaunch(status)
+        || matches!(
+            status,
+            TcbStatus::OutOfDate | TcbStatus::OutOfDateConfigurationNeeded
+        )
 }
 
 impl Default for Tdx {
@@ -265,7 +314,7 @@ impl Tdx {
     }
 
     fn require_own(mut self, register: Register) -> Self {
-        match own_measurements() {
+        match platform().first_measurements() {
             Ok(own) => self.require(register, own.get(register)),
             Err(error) => {
                 tracing::warn!(
@@ -367,11 +416,12 @@ impl Tdx {
             None => QuoteVerifier::new_prod(),
         };
         let now = now.as_micros() / 1_000_000;
-        let policy = self.tcb.policy(now);
-        let verified =
-            verifier.verify_with_policy(&evidence.quote, collateral, now, &policy as &dyn Policy);
-        verified
-            .map_err(|error| InvalidTicket::new(format!("quote verification failed: {error:#}")))
+        let failed = |reason| InvalidTicket::new(format!("quote verification failed: {reason}"));
+        let policy = QuotePolicy::claims_only(now);
+        let claims = verifier.verify_with_policy(&evidence.quote, collateral, now, &policy);
+        let claims = claims.map_err(|error| failed(format!("{error:#}")))?;
+        self.tcb.appraise(&claims, now).map_err(failed)?;
+        Ok(claims)
     }
 }
 
@@ -423,7 +473,7 @@ impl TicketValidator for Tdx {
         }
         let collateral_expiry = Duration::from_secs(claims.earliest_expiration_date);
         let mut expires = WallTime::default() + collateral_expiry;
-        if claims.tcb.status == TcbStatus::OutOfDate {
+        if has_grace_period(claims.tcb.status) {
             // Expire the ticket early, so that it is validated again and is rejected once the grace
             // period has ended.
             expires = expires.min(now + REVALIDATION_INTERVAL);

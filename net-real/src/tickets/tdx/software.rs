@@ -211,11 +211,7 @@ impl SoftwarePlatform {
     /// # Errors
     /// Fails if the root certificate cannot be generated.
     pub fn platform(&self) -> io::Result<Platform> {
-        let root = self.root()?.1.der().to_vec();
-        Ok(Platform {
-            quoter: Arc::new(self.clone()),
-            root: Some(root.into()),
-        })
+        self.platform_with(self.clone())
     }
 
     /// Returns a platform for nodes outside the trust domain. It trusts this machine's root
@@ -224,11 +220,13 @@ impl SoftwarePlatform {
     /// # Errors
     /// Fails if the root certificate cannot be generated.
     pub fn outside(&self) -> io::Result<Platform> {
-        let quoter = Arc::new(NoTrustDomain);
-        Ok(Platform {
-            quoter,
-            ..self.platform()?
-        })
+        self.platform_with(NoTrustDomain)
+    }
+
+    fn platform_with(&self, quoter: impl Quoter) -> io::Result<Platform> {
+        let mut platform = Platform::new(quoter);
+        platform.root = Some(self.root()?.1.der().to_vec().into());
+        Ok(platform)
     }
 
     fn now(&self) -> WallTime {

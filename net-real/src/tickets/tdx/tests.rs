@@ -1,3 +1,8 @@
+use std::io;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use dcap_qvl::tcb_info::TcbStatus;
 use smalti_base::id::{NetworkId, PeerId, SecretKey};
 use smalti_base::time::{Duration, WallTime};
 use smalti_base::wire;
@@ -124,9 +129,13 @@ fn only_required_measurements_are_accepted() {
     );
 }
 
+/// Returns a recorded quote or its collateral.
+fn read(name: &str) -> Vec<u8> {
+    std::fs::read(format!("tests/tdx/{name}")).expect("the recording exists")
+}
+
 #[test]
 fn real_quotes_verify_against_the_intel_root() {
-    let read = |name: &str| std::fs::read(format!("tests/tdx/{name}")).unwrap();
     let tdx = Tdx::on(&Platform::new(TrustedServices::default()));
     let verify = |name: &str, at: u64| {
         let collateral = read(&format!("{name}_collateral.json"));
@@ -169,7 +178,7 @@ fn quote_with_a_modified_signed_byte_is_rejected() {
 
 #[test]
 fn a_node_prints_the_measurements_of_its_platform() {
-    let measured = node::measurements_on(&machine().platform().unwrap()).unwrap();
+    let measured = machine().platform().unwrap().first_measurements().unwrap();
     let expected = ["MRTD ", "RTMR0", "RTMR1", "RTMR2", "RTMR3"]
         .into_iter()
         .zip(1..);
@@ -177,4 +186,207 @@ fn a_node_prints_the_measurements_of_its_platform() {
         .map(|(name, byte)| format!("{name} {}", format!("0{byte}").repeat(48)))
         .collect();
     assert_eq!(measured.to_string(), expected.join("\n"));
+}
+
+#[test]
+fn collateral_that_was_fetched_on_another_machine_is_accepted() {
+    // The two quotes come from machines of the same model.
+    let json = read("tdx_quote_td15ex_collateral.json");
+    let foreign: Collateral = serde_json::from_slice(&json).unwrap();
+    assert!(foreign.pck_certificate_chain.is_some());
+    let now = WallTime::from_micros(1_792_022_400_000_000);
+    let sent = Evidence::new(now, read("tdx_quote"), &foreign).unwrap();
+    let sent = wire::encode(&sent).unwrap();
+    let (_, _, collateral): (WallTime, Vec<u8>, String) = wire::decode(&sent).unwrap();
+    assert!(!collateral.contains("pck_certificate_chain"));
+
+    let json = String::from_utf8(json).unwrap();
+    let sent_by_first_release = wire::encode(&(now, read("tdx_quote"), json)).unwrap();
+    let tcb = Tcb::up_to_date().or_out_of_date_for(DAY * 3_650);
+    let tdx = Tdx::on(&Platform::new(TrustedServices::default())).with_tcb(tcb);
+    for ticket in [sent, sent_by_first_release] {
+        tdx.verify(&wire::decode(&ticket).unwrap(), now).unwrap();
+    }
+}
+
+#[test]
+fn quote_without_a_certificate_uses_that_of_the_collateral() {
+    let machine = machine();
+    let mut quote = machine.quote(&[0; 64]).unwrap();
+    let chain = quote.windows(10).position(|it| it == b"-----BEGIN");
+    let chain = chain.unwrap();
+    let mut collateral = machine.collateral().unwrap();
+    collateral.pck_certificate_chain = String::from_utf8(quote[chain..].to_vec()).ok();
+    // The type and the length precede the data. Type 3 only identifies the machine.
+    quote[chain - 6] = 3;
+    let evidence = Evidence::new(NOW, quote, &collateral).unwrap();
+    let tdx = Tdx::on(&machine.platform().unwrap());
+    tdx.verify(&evidence, NOW).unwrap();
+}
+
+#[test]
+fn each_tcb_status_requires_its_options_and_ends_with_its_grace_period() {
+    use TcbStatus::{
+        ConfigurationAndSWHardeningNeeded, ConfigurationNeeded, OutOfDate,
+        OutOfDateConfigurationNeeded, Revoked, SWHardeningNeeded, TDRelaunchAdvised,
+        TDRelaunchAdvisedConfigurationNeeded, UpToDate,
+    };
+    let machine = machine();
+    let evidence = wire::decode(&ticket(&machine, node(), NOW)).unwrap();
+    let tdx = Tdx::on(&machine.platform().unwrap());
+    let mut claims = tdx.verify(&evidence, NOW).unwrap();
+    let policies = [
+        ("strict", Tcb::up_to_date()),
+        ("configured", Tcb::up_to_date().or_to_be_configured()),
+        ("patient", Tcb::up_to_date().or_out_of_date_for(DAY)),
+        (
+            "both",
+            Tcb::up_to_date()
+                .or_out_of_date_for(DAY)
+                .or_to_be_configured(),
+        ),
+    ];
+    // The verdict, the status at the launch, and the policies that accept them.
+    let cases = [
+        (UpToDate, UpToDate, "strict configured patient both"),
+        (SWHardeningNeeded, SWHardeningNeeded, "configured both"),
+        (ConfigurationNeeded, ConfigurationNeeded, "configured both"),
+        (
+            ConfigurationAndSWHardeningNeeded,
+            ConfigurationAndSWHardeningNeeded,
+            "configured both",
+        ),
+        (OutOfDate, OutOfDate, "patient both"),
+        (TDRelaunchAdvised, OutOfDate, "patient both"),
+        (
+            OutOfDateConfigurationNeeded,
+            OutOfDateConfigurationNeeded,
+            "both",
+        ),
+        (TDRelaunchAdvisedConfigurationNeeded, OutOfDate, "both"),
+        (Revoked, Revoked, ""),
+    ];
+    for (status, at_launch, expected) in cases {
+        claims.tcb.status = status;
+        claims.platform.tcb_level.tcb_status = at_launch;
+        let accepting = |now: WallTime| {
+            let now = now.as_micros() / 1_000_000;
+            let accepting = policies
+                .iter()
+                .filter(|it| it.1.appraise(&claims, now).is_ok());
+            Vec::from_iter(accepting.map(|it| it.0)).join(" ")
+        };
+        assert_eq!(accepting(NOW + DAY), expected, "{status:?}");
+        let expected = if rules::has_grace_period(status) {
+            ""
+        } else {
+            expected
+        };
+        assert_eq!(accepting(NOW + DAY * 2), expected, "{status:?}");
+    }
+}
+
+/// A quoter that returns the given quotes from the last to the first, and then fails.
+struct Recorded(Mutex<Vec<Vec<u8>>>);
+
+impl Quoter for Recorded {
+    fn quote(&self, _: &[u8; 64]) -> io::Result<Vec<u8>> {
+        let quote = self.0.lock().expect("no thread has panicked").pop();
+        quote.ok_or_else(|| io::ErrorKind::TimedOut.into())
+    }
+
+    fn collateral(&self) -> io::Result<Collateral> {
+        machine().collateral()
+    }
+}
+
+#[test]
+fn only_a_tdx_quote_yields_measurements_and_they_outlast_later_failures() {
+    let valid = read("tdx_quote");
+    // An SGX quote has the TEE type 0, and a report of 384 instead of 584 bytes.
+    let sgx = [
+        &valid[..4],
+        &[0; 4],
+        &valid[8..48],
+        &[0; 384],
+        &valid[632..],
+    ]
+    .concat();
+    // An attestation report of AMD SEV-SNP starts with its version.
+    let amd = [&[2][..], &[0; 1_183]].concat();
+    let invalid = [
+        (Vec::new(), "is empty"),
+        (valid[..700].to_vec(), "is malformed"),
+        (amd, "is malformed"),
+        (sgx, "not a TDX quote"),
+    ];
+    for (quote, expected) in invalid {
+        let platform = Platform::new(Recorded(Mutex::new(vec![valid.clone(), quote])));
+        let error = platform.first_measurements().unwrap_err().to_string();
+        assert!(error.contains(expected), "{error} lacks {expected}");
+        let measurements = platform.quote(&[0; 64]).unwrap().measurements;
+        assert!(platform.quote(&[0; 64]).is_err());
+        assert_eq!(platform.first_measurements().unwrap(), measurements);
+    }
+}
+
+fn new_directory(name: &str) -> PathBuf {
+    let name = format!("smalti-tdx-{name}-{}", std::process::id());
+    let directory = std::env::temp_dir().join(name);
+    std::fs::create_dir_all(&directory).expect("the directory can be created");
+    directory
+}
+
+#[test]
+fn quotes_are_requested_only_from_the_tdx_driver() {
+    let folder = new_directory("driver");
+    let request = || platform::request_quote(&folder, &[7; 64]).map_err(|it| it.to_string());
+    std::fs::write(folder.join("outblob"), "quote").unwrap();
+    assert!(request().unwrap_err().contains("provider"));
+    std::fs::write(folder.join("provider"), "sev_guest\n").unwrap();
+    assert!(request().unwrap_err().contains("with sev_guest instead"));
+    std::fs::write(folder.join("provider"), "tdx_guest\n").unwrap();
+    assert_eq!(request().unwrap(), b"quote");
+    assert_eq!(std::fs::read(folder.join("inblob")).unwrap(), [7; 64]);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn collateral_loads_as_editors_save_it_or_fails_with_a_short_reason() {
+    let folder = new_directory("collateral");
+    let file = folder.join("collateral.json");
+    let load = |bytes: &[u8]| {
+        std::fs::write(&file, bytes).unwrap();
+        let loaded = TrustedServices::with_collateral(&file).collateral();
+        loaded.map_err(|error| error.to_string())
+    };
+    let collateral = machine().collateral().unwrap();
+    let json = serde_json::to_string_pretty(&collateral).unwrap();
+    let edited = format!("\u{feff}{}\r\n", json.replace('\n', "\r\n"));
+    assert_eq!(load(edited.as_bytes()), Ok(collateral));
+    let utf16 = Vec::from_iter(edited.encode_utf16().flat_map(u16::to_le_bytes));
+    let encoded_twice = serde_json::to_vec(&json).unwrap();
+    for (bytes, expected) in [
+        (utf16, "UTF-8"),
+        (encoded_twice, "invalid type: string"),
+        (b"{}".to_vec(), "missing field"),
+        (Vec::new(), "not TDX collateral"),
+    ] {
+        let error = load(&bytes).unwrap_err();
+        assert!(
+            error.contains("collateral.json: ") && error.contains(expected),
+            "{error}"
+        );
+        assert!(error.len() < 600, "{error}");
+    }
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn variable_of_the_collateral_follows_the_rule_for_settings() {
+    let load = |value: &str| TrustedServices::from_variable(value.as_ref()).collateral();
+    load("tests/tdx/tdx_quote_collateral.json").unwrap();
+    let error = load("\"tests/tdx/tdx_quote_collateral.json\"").unwrap_err();
+    let expected = "SMALTI_TDX_COLLATERAL: the value begins with a quote";
+    assert!(error.to_string().contains(expected), "{error}");
 }
