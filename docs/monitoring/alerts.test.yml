@@ -1,6 +1,36 @@
 # Tests the alerting rules: promtool test rules alerts.test.yml
 rule_files: [alerts.yml]
 tests:
+  - name: the loss of all nodes pages, whether or not they remain targets, and that of one does not
+    interval: 1m
+    input_series:
+      - series: smalti_node_info{job="shop", instance="shop-0"}
+        values: 1 1 stale
+      - series: smalti_node_info{job="shop", instance="shop-1"}
+        values: 1+0x9 stale
+      - series: up{job="shop", instance="shop-1"}
+        values: 1+0x9 0+0x60
+      - series: smalti_node_info{job="removed-pods", instance="pod-0"}
+        values: 1+0x9 stale
+      - series: smalti_node_info{job="restarted", instance="node-0"}
+        values: 1+0x10 stale 1+0x60
+      - series: up{job="other-software", instance="database"}
+        values: 0+0x70
+    alert_rule_test:
+      - { eval_time: 9m, alertname: SmaltiAllNodesAreDown, exp_alerts: [] }
+      - { eval_time: 11m, alertname: SmaltiAllNodesAreDown, exp_alerts: [] }
+      - eval_time: 12m
+        alertname: SmaltiAllNodesAreDown
+        exp_alerts: &all_nodes_are_down
+          - exp_labels: { severity: page, job: shop }
+            exp_annotations:
+              summary: No node of job shop can be scraped
+              description: All nodes are down or unreachable, so no other Smalti alert can fire.
+          - exp_labels: { severity: page, job: removed-pods }
+            exp_annotations:
+              summary: No node of job removed-pods can be scraped
+              description: All nodes are down or unreachable, so no other Smalti alert can fire.
+      - { eval_time: 70m, alertname: SmaltiAllNodesAreDown, exp_alerts: *all_nodes_are_down }
   - name: a lasting loss of a replica raises an alert, and a restart does not
     interval: 1m
     input_series:

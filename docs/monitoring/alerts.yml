@@ -2,6 +2,16 @@
 groups:
   - name: smalti
     rules:
+      - alert: SmaltiAllNodesAreDown
+        # `up` would also match the jobs of other software, and is absent once service discovery has
+        # removed the targets. After removing a job deliberately, silence this alert for a day.
+        expr: count by (job) (count_over_time(smalti_node_info[1d])) unless on (job) smalti_node_info
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "No node of job {{ $labels.job }} can be scraped"
+          description: "All nodes are down or unreachable, so no other Smalti alert can fire."
       - alert: SmaltiGroupIsUnavailable
         expr: max by (job, group) (smalti_group_ready) == 0
         for: 1m

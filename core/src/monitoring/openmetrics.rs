@@ -23,8 +23,12 @@ impl Metrics {
     ///
     /// Use this method to serve the metrics from the application's own `/metrics` route. The text
     /// ends with the line `# EOF`. Append it after the application's own metrics, and omit `# EOF`
-    /// from those. The cost grows with the number of groups, streams and functions, so cache the
-    /// text if untrusted clients can reach the route.
+    /// from those. The text is also valid in Prometheus's text format 0.0.4, so an existing route
+    /// keeps its content type. A route that serves only this text uses
+    /// [`CONTENT_TYPE`](Self::CONTENT_TYPE).
+    ///
+    /// The cost grows with the number of groups, streams and functions, so cache the text if
+    /// untrusted clients can reach the route.
     ///
     /// # Examples
     /// ```
@@ -121,7 +125,10 @@ impl Collector for SnapshotCollector {
             ("name", name.as_deref().unwrap_or_default()),
             ("version", version),
         ];
-        metrics.info("node", "The identity and version of the node.", labels)?;
+        // An application may serve this text in Prometheus's own format, which has no type `info`.
+        // Prometheus would then reject the whole page.
+        let help = "Always 1. The labels are the identity and version of the node.";
+        metrics.gauge("node_info", help, [(labels, 1)])?;
         let series = [(no_labels(), *peers as u64)];
         metrics.gauge(
             "peers",
@@ -475,16 +482,6 @@ impl MetricsWriter<'_, '_> {
             }
         }
         Ok(())
-    }
-
-    fn info<const N: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        labels: Labels<'_, N>,
-    ) -> fmt::Result {
-        let descriptor = self.0.encode_descriptor(name, help, None, MetricType::Info);
-        descriptor?.encode_info(&labels.map(escape_label))
     }
 
     fn gauge<'l, const N: usize>(

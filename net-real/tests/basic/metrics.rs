@@ -133,6 +133,9 @@ async fn scrape_contains_exactly_the_documented_metrics() {
         .filter_map(|line| line.strip_prefix("# TYPE "));
     let types: BTreeMap<&str, &str> = types.filter_map(|it| it.split_once(' ')).collect();
     assert_eq!(types, documented());
+    // Prometheus rejects a page in its text format 0.0.4 that has any other type.
+    let is_portable = |kind: &&str| ["counter", "gauge", "histogram"].contains(kind);
+    assert!(types.values().all(is_portable), "{types:?}");
     assert!(scraped.ends_with("# EOF\n"));
 
     let value = |text: &str, sample: &str| {
@@ -264,6 +267,23 @@ fn alerts_and_dashboard_reference_only_existing_metrics() {
             assert!(is_documented, "{file} references the unknown metric {name}");
         }
     }
+}
+
+/// A rate needs two samples, and Prometheus scrapes once per minute by default.
+#[test]
+fn dashboard_ranges_span_several_scrapes() {
+    let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap().iter();
+    let mut ranges = 0;
+    for query in panels.flat_map(|panel| panel["targets"].as_array().unwrap()) {
+        for range in query["expr"].as_str().unwrap().split('[').skip(1) {
+            // Without a minimum interval, Grafana assumes a scrape every 15 s.
+            let is_adaptive = range.starts_with("$__rate_interval]") && query["interval"] == "1m";
+            assert!(is_adaptive || range.starts_with("5m]"), "{query}");
+            ranges += 1;
+        }
+    }
+    assert!(ranges > 5, "the queries should be found");
 }
 
 #[tokio::test]
