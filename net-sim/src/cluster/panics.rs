@@ -3,11 +3,14 @@
 //! Normally, a panic in a spawned task is noticed only by a task that awaits its join handle. To
 //! catch every panic, this module installs a process-wide panic hook. The hook records the panic
 //! for the run that is active on the panicking thread, before it calls the previously installed
-//! hook. Runs on other threads are unaffected.
+//! hook. A thread of `spawn_blocking` belongs to the run of its executor. Other runs continue.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, PanicHookInfo};
-use std::sync::Once;
+use std::sync::{Arc, Mutex, Once};
+
+use smalti_base::sync::IgnorePoison;
+use tokio::runtime::Handle;
 
 /// A panic in a run.
 #[derive(Clone, Debug)]
@@ -18,13 +21,33 @@ pub(super) struct PanicReport {
     pub(super) executor: Option<tokio::runtime::Id>,
 }
 
+/// The first panic of a run that has not been reported yet.
+#[derive(Clone, Default)]
+struct FirstPanic(Arc<Mutex<Option<PanicReport>>>);
+
+impl FirstPanic {
+    fn record(&self, panic: PanicReport) {
+        self.0.lock().ignore_poison().get_or_insert(panic);
+    }
+}
+
+/// The executor of a host, through which its blocking threads find their run.
+struct WatchedExecutor {
+    id: tokio::runtime::Id,
+    first: FirstPanic,
+    is_quiet: bool,
+}
+
+/// The executors of all runs in progress.
+static EXECUTORS: Mutex<Vec<WatchedExecutor>> = Mutex::new(Vec::new());
+
 thread_local! {
-    /// The first panic of the current run. The outer `Option` is `None` outside a run.
-    static WATCHED: RefCell<Option<Option<PanicReport>>> = const { RefCell::new(None) };
+    /// The first panic of the current run, or `None` outside a run.
+    static WATCHED: RefCell<Option<FirstPanic>> = const { RefCell::new(None) };
     /// Whether panics in runs are recorded without being printed.
     static IS_QUIET: Cell<bool> = const { Cell::new(false) };
-    /// While the tasks of a host are being dropped, whether the reason is a crash.
-    static TEARDOWN: Cell<Option<bool>> = const { Cell::new(None) };
+    /// Whether the tasks of a host that has crashed are being dropped.
+    static IS_CRASHING: Cell<bool> = const { Cell::new(false) };
     /// The first panic of the current run that was not printed.
     static UNPRINTED: Cell<Option<String>> = const { Cell::new(None) };
 }
@@ -53,14 +76,17 @@ thread_local! {
 /// ```
 #[must_use]
 pub fn is_crashing() -> bool {
-    TEARDOWN.get() == Some(true)
+    IS_CRASHING.get()
 }
 
-/// Calls `drop_tasks` after a crash or the exit of a process, and ignores its panics.
+/// Calls `drop_tasks` after a crash or the exit of a process.
+///
+/// Its panics are ignored after a crash, in which a real process runs no destructors. After an
+/// exit, they fail the run.
 pub(super) fn tear_down(is_crash: bool, drop_tasks: impl FnOnce()) {
-    let outer = TEARDOWN.replace(Some(is_crash));
+    let outer = IS_CRASHING.replace(is_crash);
     let _ = std::panic::catch_unwind(AssertUnwindSafe(drop_tasks));
-    TEARDOWN.set(outer);
+    IS_CRASHING.set(outer);
 }
 
 /// Returns whether the caller runs within [`quietly`].
@@ -97,10 +123,23 @@ pub fn catch<T>(body: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// A guard that records the panics of this thread.
+/// Attributes the panics of the current executor's blocking threads to the current run.
+pub(super) fn watch_blocking_threads() {
+    let first = WATCHED.with_borrow(Clone::clone);
+    let executor = WatchedExecutor {
+        id: Handle::current().id(),
+        first: first.expect("a host should run within a run"),
+        is_quiet: IS_QUIET.get(),
+    };
+    EXECUTORS.lock().ignore_poison().push(executor);
+}
+
+/// A guard that records the panics of this thread, and of the [executors](watch_blocking_threads)
+/// that start on it.
 pub(super) struct PanicWatch {
+    first: FirstPanic,
     /// The state of the enclosing run, which is restored on drop because runs can be nested.
-    outer: Option<Option<PanicReport>>,
+    outer: Option<FirstPanic>,
 }
 
 impl PanicWatch {
@@ -109,7 +148,7 @@ impl PanicWatch {
         INSTALL.call_once(|| {
             let previous = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |info| {
-                if TEARDOWN.get().is_some() || (record_panic(info) && IS_QUIET.get()) {
+                if is_crashing() || record_panic(info) {
                     print_only_on_abort(info);
                 } else {
                     previous(info);
@@ -117,27 +156,27 @@ impl PanicWatch {
             }));
         });
         UNPRINTED.set(None);
-        Self {
-            outer: WATCHED.with(|watched| watched.replace(Some(None))),
-        }
+        let first = FirstPanic::default();
+        let outer = WATCHED.replace(Some(first.clone()));
+        Self { first, outer }
     }
 
     /// Returns the first panic since the last call.
-    #[expect(
-        clippy::unused_self,
-        reason = "panics are recorded only while the guard exists"
-    )]
     pub(super) fn take(&self) -> Option<PanicReport> {
-        WATCHED.with(|watched| watched.borrow_mut().as_mut().and_then(Option::take))
+        self.first.0.lock().ignore_poison().take()
     }
 }
 
 impl Drop for PanicWatch {
     fn drop(&mut self) {
-        let outer = self.outer.take();
         // A panic that unwinds through this guard also belongs to the enclosing guard.
         let unwinding = self.take().filter(|_| std::thread::panicking());
-        WATCHED.set(outer.map(|first| first.or(unwinding)));
+        if let (Some(outer), Some(panic)) = (&self.outer, unwinding) {
+            outer.record(panic);
+        }
+        WATCHED.set(self.outer.take());
+        let mut executors = EXECUTORS.lock().ignore_poison();
+        executors.retain(|executor| !Arc::ptr_eq(&executor.first.0, &self.first.0));
     }
 }
 
@@ -167,36 +206,33 @@ fn print_only_on_abort(info: &PanicHookInfo<'_>) {
     });
 }
 
-/// Records the panic if it is the first of the current run. Returns whether the panic occurred in a
-/// run.
+/// Records the panic if it is the first of its run. Returns whether it belongs to a quiet run.
 fn record_panic(info: &PanicHookInfo<'_>) -> bool {
+    let executor = Handle::try_current().ok().map(|handle| handle.id());
     // A second panic would abort the process, so tolerate a cell that is borrowed or destroyed.
-    let recorded = WATCHED.try_with(|watched| {
-        let Ok(mut watched) = watched.try_borrow_mut() else {
+    let watched = WATCHED.try_with(|watched| watched.try_borrow().ok()?.clone());
+    let (first, is_quiet) = if let Ok(Some(first)) = watched {
+        (first, IS_QUIET.get())
+    } else {
+        let executors = EXECUTORS.lock().ignore_poison();
+        let Some(found) = executors.iter().find(|it| Some(it.id) == executor) else {
             return false;
         };
-        if let Some(first) = watched.as_mut().filter(|first| first.is_none()) {
-            let payload = info.payload();
-            let text = payload.downcast_ref::<&str>().copied();
-            let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-            let message = text
-                .unwrap_or("a panic with a non-string payload")
-                .to_owned();
-            let location = info
-                .location()
-                .map_or_else(String::new, ToString::to_string);
-            let executor = tokio::runtime::Handle::try_current()
-                .ok()
-                .map(|handle| handle.id());
-            *first = Some(PanicReport {
-                message,
-                location,
-                executor,
-            });
-        }
-        watched.is_some()
+        (found.first.clone(), found.is_quiet)
+    };
+    let payload = info.payload();
+    let text = payload.downcast_ref::<&str>().copied();
+    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    first.record(PanicReport {
+        message: text
+            .unwrap_or("a panic with a non-string payload")
+            .to_owned(),
+        location: info
+            .location()
+            .map_or_else(String::new, ToString::to_string),
+        executor,
     });
-    recorded.unwrap_or(false)
+    is_quiet
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use super::executors::Executors;
 use super::injector::Injector;
 use super::observations::Observations;
 use super::operations::Operations;
-use super::panics::{PanicReport, PanicWatch, tear_down, with_advice};
+use super::panics::{PanicReport, PanicWatch, tear_down, watch_blocking_threads, with_advice};
 use super::phases::{Phase, Phases};
 use super::report::Report;
 use super::runtime::{HostTask, SimRuntime};
@@ -273,6 +273,10 @@ impl<'a> ActiveRun<'a> {
             });
         });
         drop(clocks);
+        without_logging(|| self.executors.stop_all());
+        // No step has seen a panic that the script has caught at its end, or one of a blocking
+        // thread that has outlasted the run.
+        let result = result.and_then(|()| self.check_panic());
         without_logging(|| drop(self));
         ClockLoop::clear();
         match result {
@@ -396,24 +400,29 @@ impl<'a> ActiveRun<'a> {
         Ok(())
     }
 
-    /// Returns an error if a task has panicked, replicas have diverged, a host is in a busy loop or
-    /// an application has failed.
-    fn check_failure(&mut self) -> Result<(), Cause> {
-        let mut state = self.run.lock();
-        if let Some(PanicReport {
+    fn check_panic(&self) -> Result<(), Cause> {
+        let Some(PanicReport {
             message,
             location,
             executor,
         }) = self.panics.take()
-        {
-            let host = executor.and_then(|executor| state.host_of_executor(executor));
-            let host = host.map(|node| state.host(node).name.to_string());
-            return Err(Cause::Panic {
-                host,
-                message: with_advice(message),
-                location,
-            });
-        }
+        else {
+            return Ok(());
+        };
+        let state = self.run.lock();
+        let host = executor.and_then(|executor| state.host_of_executor(executor));
+        Err(Cause::Panic {
+            host: host.map(|node| state.host(node).name.to_string()),
+            message: with_advice(message),
+            location,
+        })
+    }
+
+    /// Returns an error if a task has panicked, replicas have diverged, a host is in a busy loop or
+    /// an application has failed.
+    fn check_failure(&mut self) -> Result<(), Cause> {
+        self.check_panic()?;
+        let mut state = self.run.lock();
         if let Some(StateMismatch { hosts, entry }) = state.divergence_check.mismatch.take()
             && !self.simulation.states_may_differ
         {
@@ -585,6 +594,7 @@ fn stride(least_latency: Duration) -> Duration {
 /// Runs one boot of a host. The future never completes, so that spawned tasks keep running after
 /// the application has returned.
 pub(super) async fn run_host(run: Run, node: NodeIndex, app: App) {
+    watch_blocking_threads();
     let (boot, key) = {
         let mut state = run.lock();
         state.host_mut(node).executor = Some(tokio::runtime::Handle::current().id());

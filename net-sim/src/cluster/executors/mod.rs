@@ -130,6 +130,12 @@ impl Executors {
         self.run.lock().discard_connections(node);
     }
 
+    /// Stops all hosts, and waits for their blocking threads.
+    pub(super) fn stop_all(&mut self) {
+        let nodes = (0..).map(NodeIndex).take(self.hosts.len());
+        nodes.for_each(|node| self.stop(node));
+    }
+
     /// Runs each host that is not paused for one step, and returns the length of that step.
     ///
     /// `stride` is the longest step that the network's latency permits, and `next_fault` is the
@@ -165,8 +171,7 @@ impl Drop for Executors {
     fn drop(&mut self) {
         // Stop the hosts now, while the socket stacks are still installed on this thread. The
         // destructors of sockets require those stacks.
-        let nodes = (0..).map(NodeIndex).take(self.hosts.len());
-        nodes.for_each(|node| self.stop(node));
+        self.stop_all();
         self.run.lock().fabric = None;
     }
 }

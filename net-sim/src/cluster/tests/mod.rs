@@ -3,6 +3,7 @@
 mod limits;
 mod mistakes;
 mod nodes;
+mod panics;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
