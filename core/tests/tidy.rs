@@ -504,6 +504,90 @@ fn rust_blocks_of_the_book_are_compiled() {
     }
 }
 
+/// Returns the code blocks in the doc comments of `text`, including their hidden lines.
+fn doc_examples(text: &str) -> Vec<String> {
+    let lines = text.lines().map(str::trim_start);
+    let docs = lines.filter_map(|line| {
+        line.strip_prefix("///")
+            .or_else(|| line.strip_prefix("//!"))
+    });
+    let docs = Vec::from_iter(docs.map(str::trim_start)).join("\n");
+    docs.split("```")
+        .skip(1)
+        .step_by(2)
+        .map(From::from)
+        .collect()
+}
+
+/// Returns the path at the start of `code`, or all paths of the `use` tree that starts there.
+fn leading_paths(code: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut prefixes = Vec::new();
+    let mut path = String::new();
+    for c in code.chars() {
+        match c {
+            '{' if path.ends_with("::") => prefixes.push(path.clone()),
+            _ if c.is_alphanumeric() || "_:*".contains(c) => path.push(c),
+            _ if prefixes.is_empty() => break,
+            ',' | '}' => {
+                found.extend((prefixes.last() != Some(&path)).then_some(path));
+                prefixes.pop_if(|_| c == '}');
+                path = prefixes.last().cloned().unwrap_or_default();
+            }
+            _ => {}
+        }
+    }
+    found.extend((!path.is_empty()).then_some(path));
+    found
+}
+
+/// The protocol crates do not depend on `smalti`, so their examples define a hidden module of that
+/// name. Such a doctest passes even if the real crate lacks its paths.
+#[test]
+fn examples_use_only_paths_that_applications_can_import() {
+    // These files document items that are not in the API reference.
+    const INTERNAL: [&str; 4] = [
+        "core/base/src/machine.rs",
+        "core/base/src/text.rs",
+        "core/src/runtime/",
+        "core/src/task/watch.rs",
+    ];
+    let listing = &files("docs/api", &["/smalti.txt"])[0].text;
+    let items = BTreeSet::from_iter(listing.lines().flat_map(leading_paths));
+    let items = BTreeSet::from_iter(items.iter().map(|it| it.trim_end_matches(':')));
+    let exists = |path: &str| {
+        let mut ends = path
+            .match_indices("::")
+            .map(|(at, _)| at)
+            .chain([path.len()]);
+        ends.any(|end| items.contains(&path[..end]))
+    };
+    let inner = PROTOCOL_CRATES.iter().chain(&["core"]);
+    let inner = Vec::from_iter(inner.map(|name| format!("smalti_{name}::")));
+    let sources = ["core", "net-real/src", "net-sim/src"].map(|folder| files(folder, &[".rs"]));
+    let mut used = Vec::new();
+    for File { path, text } in &sources.concat() {
+        for example in doc_examples(text) {
+            let is_internal = INTERNAL.iter().any(|it| path.starts_with(it));
+            for line in example.lines().filter(|line| !line.starts_with("# ")) {
+                let is_public = !inner.iter().any(|name| line.contains(name));
+                assert!(
+                    is_public || is_internal,
+                    "{path} shows an inner crate: {line}"
+                );
+            }
+            if example.contains("mod smalti ") {
+                let starts = example.match_indices("smalti::");
+                let paths = starts.flat_map(|(at, _)| leading_paths(&example[at..]));
+                used.extend(paths.map(|item| (path.clone(), item)));
+            }
+        }
+    }
+    assert!(used.len() > 100, "the examples should be found");
+    used.retain(|(_, item)| !exists(item));
+    assert!(used.is_empty(), "docs/api/smalti.txt lacks {used:#?}");
+}
+
 #[test]
 fn only_the_interception_of_system_calls_is_unsafe() {
     let is_exempt = |file: &File| file.text.contains(concat!("unsafe", "_code"));

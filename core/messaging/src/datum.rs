@@ -176,8 +176,8 @@ pub fn serde_schema() -> Digest {
 ///
 /// # Examples
 /// ```
-/// # mod smalti { pub use smalti_messaging::datum::Raw; }
-/// use smalti::Raw;
+/// # mod smalti { pub use smalti_messaging::datum as streams; }
+/// use smalti::streams::Raw;
 ///
 /// let message = Raw::from(vec![1, 2, 3]);
 /// assert_eq!(message[..], [1, 2, 3]);

@@ -1,12 +1,11 @@
 //! A simulated disk with lost writes, torn writes, I/O errors and corruption.
 //!
 //! A [`SimDisk`] belongs to one host and persists across its boots. Each boot accesses the disk
-//! through a [`Mount`], which implements [`Disk`](smalti_core::runtime::Disk).
+//! through a [`Mount`], which implements [`Disk`].
 //!
 //! # Examples
 //! ```
-//! use smalti_core::runtime::Disk;
-//! use smalti_sim::disk::SimDisk;
+//! use smalti_sim::disk::{Disk, SimDisk};
 //! use smalti_sim::rng::Streams;
 //!
 //! let disk = SimDisk::new(&Streams::new(7));
@@ -59,7 +58,7 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use smalti_base::sync::IgnorePoison;
-use smalti_core::runtime::DiskSpace;
+pub use smalti_core::runtime::{Disk, DiskFile, DiskSpace};
 
 pub(crate) use self::file::DiskSequence;
 use self::file::FileState;
@@ -180,8 +179,7 @@ impl DiskCounts {
 ///
 /// # Examples
 /// ```
-/// use smalti_core::runtime::Disk;
-/// use smalti_sim::disk::SimDisk;
+/// use smalti_sim::disk::{Disk, SimDisk};
 /// use smalti_sim::rng::Streams;
 ///
 /// let disk = SimDisk::new(&Streams::new(7));

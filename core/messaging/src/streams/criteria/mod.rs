@@ -189,8 +189,9 @@ impl Criteria {
     ///
     /// # Examples
     /// ```
-    /// # mod smalti { pub use smalti_messaging::{datum::Raw, streams::Criteria}; }
-    /// use smalti::{Criteria, Raw};
+    /// # mod smalti { pub use smalti_messaging::{datum as streams, streams::Criteria}; }
+    /// use smalti::Criteria;
+    /// use smalti::streams::Raw;
     ///
     /// let images = Criteria::field("").starts_with("GIF8");
     /// assert!(images.matches(&Raw::from("GIF89a")));
