@@ -11,6 +11,7 @@ pub use crate::collections::raw::RawClient;
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{Consistency, Gateway, GroupCredentials, GroupKey};
 use crate::logs::{Log, LogError, OutputConsumerBuilder};
+pub use crate::streams::json::EncodedMessage;
 use crate::streams::{Consumer, ConsumerFeed};
 use crate::{Datum, Error, Network};
 

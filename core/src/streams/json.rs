@@ -1,5 +1,6 @@
 //! Consumes a stream of any type as JSON.
 
+use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -56,11 +57,37 @@ impl Datum for Json {
     }
 }
 
-/// Wraps a message of a custom encoding in a value that [`Json`] shows as `{"base64":"..."}`. The
-/// message itself could be valid MessagePack by coincidence.
-pub(super) fn wrap_opaque(message: Bytes) -> Bytes {
+/// The MessagePack encoding of a message of any type. A message with a custom encoding is a byte
+/// string. Like [`Json`], this type can only be consumed.
+#[derive(Debug)]
+pub struct EncodedMessage(pub Bytes);
+
+impl Datum for EncodedMessage {
+    fn schema() -> Digest {
+        Json::schema()
+    }
+
+    fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+        Ok(Self(bytes))
+    }
+
+    fn encode(&self, _: &mut BytesMut) -> Result<(), EncodeError> {
+        Err(EncodeError::custom("`EncodedMessage` can only be consumed"))
+    }
+}
+
+/// Wraps a message of a custom encoding in a value if `D` accepts every encoding. The message
+/// itself could be valid MessagePack by coincidence.
+#[inline]
+pub(super) fn wrap_opaque<D: Datum>(message: Bytes) -> Bytes {
     let mut out = BytesMut::new();
-    value::encode(&BTreeMap::from([("base64", message)]), &mut out)
-        .expect("a map of bytes can always be encoded");
+    let wrapped = if TypeId::of::<D>() == TypeId::of::<Json>() {
+        value::encode(&BTreeMap::from([("base64", message)]), &mut out)
+    } else if TypeId::of::<D>() == TypeId::of::<EncodedMessage>() {
+        value::encode(&message, &mut out)
+    } else {
+        return message;
+    };
+    wrapped.expect("bytes can always be encoded");
     out.freeze()
 }

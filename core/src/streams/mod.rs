@@ -61,7 +61,7 @@ mod folding;
 mod handle;
 mod inbox;
 mod invitations;
-mod json;
+pub(crate) mod json;
 mod preference;
 mod producer;
 mod producer_worker;

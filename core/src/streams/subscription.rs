@@ -1,6 +1,5 @@
 //! The consumer's side of a subscription, and the events that a consumer's worker receives.
 
-use std::any::TypeId;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -14,7 +13,7 @@ use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
 use tokio_util::sync::CancellationToken;
 
-use super::json::{Json, wrap_opaque};
+use super::json::wrap_opaque;
 use super::subscription_table::SubscriptionCounters;
 use crate::connections::ConnectionGuard;
 use crate::runtime::oneshot;
@@ -97,9 +96,8 @@ impl Subscription {
     /// Decodes a message of this subscription.
     #[inline]
     pub(super) fn decode<D: Datum>(&self, bytes: Bytes) -> Result<D, DecodeError> {
-        // Only `Json` can subscribe to a producer that has another encoding.
-        if TypeId::of::<D>() == TypeId::of::<Json>() && self.is_opaque.get() == Some(&true) {
-            return D::decode(wrap_opaque(bytes));
+        if self.is_opaque.get() == Some(&true) {
+            return D::decode(wrap_opaque::<D>(bytes));
         }
         D::decode(bytes)
     }

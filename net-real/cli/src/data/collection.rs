@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use smalti::Consistency;
 use smalti::collections::{Lagged, Version};
-use smalti_base::value::to_json;
+use smalti_base::text::escape;
 use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row, RowQuery};
 
 use super::element::find_key;
+use super::json::to_json;
+use super::operand::Operand;
+use super::output::{note, until_closed};
 use super::{CollectionArguments, GetArguments, Line, collection, connect, failed, finish};
 use crate::Failure;
 use crate::group::Credentials;
@@ -35,7 +38,8 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
     let with_values = !arguments.keys_only;
     let credentials = Credentials::new(arguments.credentials, None)?;
     let name = arguments.name;
-    let text = arguments.key;
+    let wanted = Operand::read_key(arguments.key.as_deref())?;
+    let range = arguments.range.read()?;
     let consistency = if arguments.allow_stale {
         Consistency::Weak
     } else {
@@ -46,17 +50,17 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
         let gateway = connect(observer, &name, &credentials, consistency).await?;
         let client = collection(observer, &name, &gateway)?;
         if let Some(peer) = gateway.peer().filter(|_| gateway.leader().is_none()) {
-            eprintln!(
+            note(format_args!(
                 "warning: {} has no leader, so its data may be stale",
                 peer.short()
-            );
+            ));
         }
-        let keys = match &text {
-            Some(text) => {
-                let key = Bound::Included(find_key(&client, &name, text).await?);
+        let keys = match &wanted {
+            Some(wanted) => {
+                let key = Bound::Included(find_key(&client, &name, wanted).await?);
                 (key.clone(), key)
             }
-            None => arguments.range.find(&client, &name).await?,
+            None => range.find(&client, &name).await?,
         };
         if get.as_ref().is_some_and(|options| options.count) {
             let count = client.count(keys).await.map_err(failed)?;
@@ -82,9 +86,10 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
             })
         };
         if !watch {
-            return match text.filter(|_| contents.is_empty() && limit > 0) {
-                Some(text) => Err(Failure::Impossible(format!(
-                    "collection '{name}' has no key {text}"
+            return match wanted.filter(|_| contents.is_empty() && limit > 0) {
+                Some(wanted) => Err(Failure::Impossible(format!(
+                    "collection '{name}' has no key {}",
+                    escape(wanted.text())
                 ))),
                 None => print(&contents, None).map(|()| true),
             };
@@ -97,26 +102,30 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
         print_snapshot(&contents, contents.version)?;
         let mut changes = client.watch(keys.clone(), contents.version);
         drop(contents);
-        loop {
-            let lost =
-                |error| Failure::Impossible(format!("reading '{name}' was interrupted: {error}"));
-            match tokio::time::timeout(CHECK_INTERVAL, changes.next()).await {
-                Ok(Some(Ok(next))) => print(&next.changes, Some(next.version))?,
-                Ok(Some(Err(Lagged { version, contents }))) => {
-                    Line::event("lagged").print()?;
-                    print_snapshot(&contents, Some(version))?;
+        until_closed(async {
+            loop {
+                let lost = |error| {
+                    Failure::Impossible(format!("reading '{name}' was interrupted: {error}"))
+                };
+                match tokio::time::timeout(CHECK_INTERVAL, changes.next()).await {
+                    Ok(Some(Ok(next))) => print(&next.changes, Some(next.version))?,
+                    Ok(Some(Err(Lagged { version, contents }))) => {
+                        Line::event("lagged").print()?;
+                        print_snapshot(&contents, Some(version))?;
+                    }
+                    Ok(None) => return changes.stop_reason().map(lost).map_or(Ok(true), Err),
+                    // A watch waits indefinitely, but a read reports why no member answers.
+                    Err(_) if gateway.peer().is_none() => {
+                        client
+                            .rows(RowQuery::keys(keys.clone(), 0))
+                            .await
+                            .map_err(lost)?;
+                    }
+                    Err(_) => {}
                 }
-                Ok(None) => return changes.stop_reason().map(lost).map_or(Ok(true), Err),
-                // A watch waits indefinitely, but a read reports why no member answers.
-                Err(_) if gateway.peer().is_none() => {
-                    client
-                        .rows(RowQuery::keys(keys.clone(), 0))
-                        .await
-                        .map_err(lost)?;
-                }
-                Err(_) => {}
             }
-        }
+        })
+        .await
     })
     .await
 }

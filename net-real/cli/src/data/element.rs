@@ -1,17 +1,15 @@
-//! Converts the keys and values on the command line to the encoding of a collection or a log.
+//! Converts the keys on the command line to the encoding of a collection.
 
 use std::ops::Bound;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use serde::Serialize;
-use serde_json::Value;
 use smalti::collections::{KeyBounds, Prefix};
-use smalti::primitives::{Bytes, BytesMut};
+use smalti::primitives::Bytes;
 use smalti_core::internal::raw::{CollectionKind, EncodedRange, RawClient};
 
 use super::failed;
+use super::operand::Operand;
+use super::untyped::Untyped;
 use crate::Failure;
 
 /// The options that select a range of keys instead of one key.
@@ -31,6 +29,23 @@ pub(crate) struct RangeArguments {
 }
 
 impl RangeArguments {
+    pub(super) fn read(self) -> Result<SelectedKeys, Failure> {
+        Ok(SelectedKeys {
+            prefix: self.prefix,
+            from: Operand::read_key(self.from.as_deref())?,
+            to: Operand::read_key(self.to.as_deref())?,
+        })
+    }
+}
+
+/// The parsed [`RangeArguments`].
+pub(super) struct SelectedKeys {
+    prefix: Option<String>,
+    from: Option<Operand>,
+    to: Option<Operand>,
+}
+
+impl SelectedKeys {
     pub(super) const fn is_set(&self) -> bool {
         self.prefix.is_some() || self.from.is_some() || self.to.is_some()
     }
@@ -44,7 +59,7 @@ impl RangeArguments {
         if let Some(prefix) = &self.prefix {
             check_keys(client, name)?;
             let (start, end) = Prefix(prefix).into_key_bounds();
-            let encoded = |key: String| encode(&key).expect("a string can always be encoded");
+            let encoded = |key: String| Untyped::String(key).encode();
             return Ok((start.map(encoded), end.map(encoded)));
         }
         let mut keys = (Bound::Unbounded, Bound::Unbounded);
@@ -58,37 +73,14 @@ impl RangeArguments {
     }
 }
 
-fn encode(value: &impl Serialize) -> Option<Bytes> {
-    let mut out = BytesMut::new();
-    smalti_base::value::encode(value, &mut out).ok()?;
-    Some(out.freeze())
-}
-
-/// Returns `text` as JSON, or as a string if it is not valid JSON.
-pub(super) fn parse(text: &str) -> Value {
-    serde_json::from_str(text).unwrap_or_else(|_| text.into())
-}
-
-/// Returns the encodings that `text` can stand for, most likely first. The types of the members
-/// decide whether `5` is a number or a string. Byte strings and 128-bit integers are shown in
-/// base64.
-pub(super) fn candidates(text: &str) -> Vec<Bytes> {
-    let json = parse(text);
-    let bytes = STANDARD.decode(json.as_str().unwrap_or(text)).ok();
-    let all = [
-        encode(&json),
-        encode(&text),
-        bytes.and_then(|it| encode(&Bytes::from(it))),
-    ];
-    let mut all = Vec::from_iter(all.into_iter().flatten());
-    all.dedup();
-    all
-}
-
-/// Returns the key that `text` stands for in the collection `name`.
-pub(super) async fn find_key(client: &RawClient, name: &str, text: &str) -> Result<Bytes, Failure> {
+/// Returns the members' encoding of `key` in the collection `name`.
+pub(super) async fn find_key(
+    client: &RawClient,
+    name: &str,
+    key: &Operand,
+) -> Result<Bytes, Failure> {
     check_keys(client, name)?;
-    client.key(candidates(text)).await.map_err(failed)
+    client.key(key.encodings()).await.map_err(failed)
 }
 
 fn check_keys(client: &RawClient, name: &str) -> Result<(), Failure> {

@@ -10,10 +10,12 @@ use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
 use smalti::logs::{Log, LogError};
-use smalti::streams::{Consumer, ConsumerEvent, Json, Meta, Start};
-use smalti_base::value::to_json;
-use smalti_core::internal::raw::{self, RawClient};
+use smalti::streams::{Consumer, ConsumerEvent, Meta, Start};
+use smalti_core::internal::raw::{self, EncodedMessage, RawClient};
 
+use super::json::to_json;
+use super::output::{note, until_closed};
+use super::untyped::Untyped;
 use super::{Line, connect, failed, finish};
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, consumer_group};
@@ -73,7 +75,7 @@ pub(super) fn open(
     observer: &Observer,
     name: &str,
     gateway: &Gateway,
-) -> Result<Log<Value, Gateway>, Failure> {
+) -> Result<Log<Untyped, Gateway>, Failure> {
     raw::log(observer.network(), gateway).ok_or_else(|| match RawClient::new(gateway) {
         Some(_) => failed(format_args!(
             "'{name}' is a collection; use `smalti get` or `smalti put`"
@@ -171,12 +173,12 @@ pub(crate) async fn read(
             )));
         }
         if first < offsets.start {
-            eprintln!(
+            note(format_args!(
                 "warning: the offsets {:?} are not retained",
                 first..offsets.start
-            );
+            ));
         }
-        let builder = raw::outputs::<Json>(observer.network(), &gateway);
+        let builder = raw::outputs::<EncodedMessage>(observer.network(), &gateway);
         let builder = match (&selection.message_key, &selection.prefix) {
             (Some(key), _) => builder.with_key(key),
             (None, Some(prefix)) => builder.with_key_prefix(prefix),
@@ -191,14 +193,15 @@ pub(crate) async fn read(
         } else {
             offsets.end
         };
-        print_messages(consumer, end, selection.count.unwrap_or(u64::MAX)).await
+        let count = selection.count.unwrap_or(u64::MAX);
+        until_closed(print_messages(consumer, end, count)).await
     });
     finish(printed.await, selection.follow)
 }
 
 /// Prints at most `remaining` messages whose offsets are below `end`.
 async fn print_messages(
-    mut consumer: Consumer<Json>,
+    mut consumer: Consumer<EncodedMessage>,
     end: u64,
     mut remaining: u64,
 ) -> Result<bool, Failure> {
@@ -208,17 +211,19 @@ async fn print_messages(
         smalti::select! {
             event = events.recv() => match event {
                 Some(Ok(ConsumerEvent::Unsubscribed { peer, .. })) => {
-                    eprintln!("warning: lost member {}; waiting for another one", peer.short());
+                    let peer = peer.short();
+                    note(format_args!("warning: lost member {peer}; waiting for another one"));
                 }
                 Some(Ok(ConsumerEvent::Lagged { messages, .. })) => {
-                    eprintln!("warning: up to {messages} messages are not retained");
+                    note(format_args!("warning: up to {messages} messages are not retained"));
                 }
                 Some(_) => {}
                 None => return Err(interrupted(&consumer)),
             },
             message = recv_before(&mut consumer, end) => {
-                let Some((json, meta)) = message? else { break };
-                Line::default().with("offset", Some(meta.sequence)).with("value", Some(json)).print()?;
+                let Some((EncodedMessage(value), meta)) = message? else { break };
+                let line = Line::default().with("offset", Some(meta.sequence));
+                line.with("value", Some(to_json(&value))).print()?;
                 remaining -= 1;
             },
         }
@@ -229,9 +234,9 @@ async fn print_messages(
 /// Returns the next message, or `None` once the consumer has reached the offset `end`, which a
 /// filter or retention can skip. Cancel safe.
 async fn recv_before(
-    consumer: &mut Consumer<Json>,
+    consumer: &mut Consumer<EncodedMessage>,
     end: u64,
-) -> Result<Option<(Json, Meta)>, Failure> {
+) -> Result<Option<(EncodedMessage, Meta)>, Failure> {
     poll_fn(|cx| {
         let received = pin!(consumer.recv_with_meta()).poll(cx);
         match received {
@@ -246,7 +251,7 @@ async fn recv_before(
     .await
 }
 
-fn interrupted(consumer: &Consumer<Json>) -> Failure {
+fn interrupted(consumer: &Consumer<EncodedMessage>) -> Failure {
     let reason = consumer.stopped().map(|it| format!(": {it}"));
     Failure::Impossible(format!(
         "reading was interrupted{}",

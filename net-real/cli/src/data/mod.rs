@@ -2,9 +2,13 @@
 
 mod collection;
 pub(crate) mod element;
+pub(crate) mod json;
 pub(crate) mod log;
+mod operand;
+mod output;
 pub(crate) mod source;
 mod tap;
+mod untyped;
 pub(crate) mod write;
 
 use std::io::ErrorKind;
@@ -99,7 +103,7 @@ async fn connect(
     let selector = search(&observer.latest_claims(), name).map_err(Failure::Impossible)?;
     let gateway = source::connect(observer, name, &selector, credentials, consistency).await?;
     if gateway.requires_tickets() && !credentials.covers_tickets() {
-        eprintln!("warning: {UNCHECKED_TICKETS}");
+        output::note(format_args!("warning: {UNCHECKED_TICKETS}"));
     }
     Ok(gateway)
 }
@@ -117,7 +121,7 @@ fn collection(observer: &Observer, name: &str, gateway: &Gateway) -> Result<RawC
 }
 
 /// A builder for a JSON object whose values are already JSON text. The values are not parsed again,
-/// which preserves their field order and their 128-bit integers.
+/// which preserves their field order.
 #[derive(Default)]
 struct Line(Vec<String>);
 

@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use smalti::streams::{Consumer, ConsumerEvent, Json, Start, SubscriptionRefusal};
+use smalti::streams::{Consumer, ConsumerEvent, Start, SubscriptionRefusal};
 use smalti::{PeerId, StreamId};
+use smalti_base::text::quote;
+use smalti_core::internal::raw::EncodedMessage;
 
+use super::json::to_json;
+use super::output::{note, until_closed};
 use super::{Line, TapArguments, finish};
 use crate::Failure;
 use crate::group::Tickets;
@@ -18,7 +22,7 @@ pub(crate) async fn tap(arguments: TapArguments) -> Result<bool, Failure> {
         let stream = find(&observer.observe().await.streams, &arguments.stream)?;
         let streams = observer.network().streams();
         let mut consumer = streams
-            .consumer::<Json>()
+            .consumer::<EncodedMessage>()
             .with_stream_id(stream)
             .best_effort();
         if let Some(validator) = &tickets.validator {
@@ -27,8 +31,8 @@ pub(crate) async fn tap(arguments: TapArguments) -> Result<bool, Failure> {
         let start = arguments.last.map_or(Start::Now, Start::Last);
         let consumer = consumer.start(start).build();
         let consumer = consumer.map_err(|error| Failure::Impossible(error.to_string()))?;
-        eprintln!("note: a tap does not bring a producer online, and may miss messages");
-        print_messages(observer, consumer, arguments.count).await
+        note("note: a tap does not bring a producer online, and may miss messages");
+        until_closed(print_messages(observer, consumer, arguments.count)).await
     });
     finish(tapped.await, true)
 }
@@ -45,19 +49,20 @@ fn find(streams: &[Stream], wanted: &str) -> Result<StreamId, Failure> {
     if found.is_empty() && !wanted.is_empty() {
         found.extend(produced().filter(|it| it.id.to_string().starts_with(wanted)));
     }
+    let wanted = quote(wanted);
     Err(Failure::Impossible(match found[..] {
         [stream] => return Ok(stream.id),
-        [] => format!("no peer produces stream '{wanted}'; `smalti inspect` lists the streams"),
+        [] => format!("no peer produces stream {wanted}; `smalti inspect` lists the streams"),
         _ => {
             let ids = Vec::from_iter(found.iter().map(|it| it.id.to_string())).join(", ");
-            format!("several streams match '{wanted}': pass the id of one ({ids})")
+            format!("several streams match {wanted}: pass the id of one ({ids})")
         }
     }))
 }
 
 async fn print_messages(
     observer: &Observer,
-    mut consumer: Consumer<Json>,
+    mut consumer: Consumer<EncodedMessage>,
     mut remaining: Option<u64>,
 ) -> Result<bool, Failure> {
     let mut events = consumer.events();
@@ -66,7 +71,7 @@ async fn print_messages(
     // List the current producers too, because the consumer may have subscribed to them before
     // `events` was created.
     for peer in consumer.producers() {
-        eprintln!("subscribed to {}", peer.short());
+        note(format_args!("subscribed to {}", peer.short()));
     }
     while remaining != Some(0) {
         smalti::select! {
@@ -77,14 +82,14 @@ async fn print_messages(
                 }
                 Ok(Some(ConsumerEvent::Subscribed { peer })) => {
                     refusals.remove(&peer);
-                    eprintln!("subscribed to {}", peer.short());
+                    note(format_args!("subscribed to {}", peer.short()));
                 }
                 Ok(Some(ConsumerEvent::Unsubscribed { peer, .. })) => {
-                    eprintln!("unsubscribed from {}", peer.short());
+                    note(format_args!("unsubscribed from {}", peer.short()));
                 }
                 Ok(Some(ConsumerEvent::Refused { peer, refusal })) => {
                     if refusals.get(&peer) != Some(&refusal) {
-                        eprintln!("warning: refused by {}: {refusal}", peer.short());
+                        note(format_args!("warning: refused by {}: {refusal}", peer.short()));
                     }
                     refusals.insert(peer, refusal);
                     check_admitted(observer, consumer.stream_id(), &mut refusals)?;
@@ -94,9 +99,9 @@ async fn print_messages(
                 Err(_) => Line::event("lagged").print()?,
             },
             message = consumer.recv_with_meta() => {
-                let Some((json, meta)) = message else { break };
+                let Some((EncodedMessage(value), meta)) = message else { break };
                 let message = line("message", meta.producer).with("sequence", Some(meta.sequence));
-                message.with("value", Some(json)).print()?;
+                message.with("value", Some(to_json(&value))).print()?;
                 remaining = remaining.map(|it| it - 1);
             },
         }

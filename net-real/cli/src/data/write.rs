@@ -1,14 +1,16 @@
 //! `smalti put`, `smalti remove`, `smalti revoke` and `smalti append`.
 
 use clap::Args;
-use serde_json::Value;
 use smalti::Consistency;
 use smalti::collections::WriteError;
 use smalti::groups::{CommandError, Gateway};
 use smalti::logs::{Appended, Log, LogError};
+use smalti_base::value::decode;
 use smalti_core::internal::raw::{CollectionKind, RawClient};
 
-use super::element::{RangeArguments, candidates, find_key, parse};
+use super::element::{RangeArguments, find_key};
+use super::operand::Operand;
+use super::untyped::Untyped;
 use super::{Line, collection, failed, source};
 use crate::Failure;
 use crate::args::ObserverArguments;
@@ -91,6 +93,8 @@ pub(crate) async fn put(
     first: String,
     second: Option<String>,
 ) -> Result<bool, Failure> {
+    let first = Operand::read(if second.is_some() { "key" } else { "value" }, &first)?;
+    let second = second.map(|it| Operand::read("value", &it)).transpose()?;
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
         let key = find_key(&client, name, &first);
@@ -102,15 +106,15 @@ pub(crate) async fn put(
             _ => return Err(wrong_arguments(&client, name, expected)),
         };
         let mut values = value
-            .map(|text| candidates(text))
+            .map(Operand::encodings)
             .unwrap_or_default()
             .into_iter();
         let mut result = client.insert(key.clone(), values.next()).await;
         // The value may have been meant as a string. If it was not, the first error is reported.
-        while result.as_ref().is_err_and(is_mistyped)
-            && let Some(value) = values.next()
+        if result.as_ref().is_err_and(is_mistyped)
+            && let Some(string) = values.next()
         {
-            match client.insert(key.clone(), Some(value)).await {
+            match client.insert(key, Some(string)).await {
                 Err(error) if is_mistyped(&error) => {}
                 other => result = other,
             }
@@ -127,6 +131,8 @@ pub(crate) async fn remove(
     key: Option<String>,
     range: RangeArguments,
 ) -> Result<bool, Failure> {
+    let key = Operand::read_key(key.as_deref())?;
+    let range = range.read()?;
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
         if range.is_set() {
@@ -162,6 +168,7 @@ pub(crate) async fn revoke(
     key: String,
     token: u64,
 ) -> Result<bool, Failure> {
+    let key = Operand::read("key", &key)?;
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
         if client.kind() != CollectionKind::Leases {
@@ -179,9 +186,9 @@ pub(crate) async fn revoke(
 }
 
 async fn append_value(
-    log: &Log<Value, Gateway>,
+    log: &Log<Untyped, Gateway>,
     id: Option<&str>,
-    message: Value,
+    message: Untyped,
 ) -> Result<Appended, LogError> {
     match id {
         Some(id) => log.append_with_id(id, message).await,
@@ -205,15 +212,20 @@ pub(crate) async fn append(
     key: Option<String>,
     id: Option<String>,
 ) -> Result<bool, Failure> {
+    let encodings = Operand::read("message", &message)?.encodings();
+    let likeliest = decode(&encodings[0]).map_err(failed)?;
+    let string = encodings
+        .get(1)
+        .map(|it| decode(it))
+        .transpose()
+        .map_err(failed)?;
     run(name, arguments, async |observer, gateway| {
         let log = super::log::open(observer, name, &gateway)?;
         let log = key.map_or_else(|| log.clone(), |key| log.with_key(key));
-        let json = parse(&message);
-        let is_string = json.is_string();
-        let mut appended = append_value(&log, id.as_deref(), json).await;
+        let mut appended = append_value(&log, id.as_deref(), likeliest).await;
         // The message may have been meant as a string. If it was not, the first error is reported.
-        if !is_string && is_mistyped_message(&appended) {
-            let as_string = append_value(&log, id.as_deref(), message.into()).await;
+        if let Some(string) = string.filter(|_| is_mistyped_message(&appended)) {
+            let as_string = append_value(&log, id.as_deref(), string).await;
             if !is_mistyped_message(&as_string) {
                 appended = as_string;
             }

@@ -7,10 +7,11 @@ use futures_util::future::join_all;
 use serde::Deserialize;
 use smalti::{Consistency, GroupId, PeerId};
 use smalti_base::text::escape_within;
-use smalti_base::value::{decode, to_json};
+use smalti_base::value::decode;
 use smalti_core::internal::raw::{CollectionKind, RawClient, RowQuery};
 
 use crate::Failure;
+use crate::data::json::to_json;
 use crate::data::source;
 use crate::group::Credentials;
 use crate::observer::{Group, Lease, Leases, Observer};

@@ -219,7 +219,7 @@ async fn an_invalid_write_changes_nothing_and_stops_no_member() {
         ("put set:set bread", "another key type"),
         ("put map:prices 1 310", "another value type"),
         (r#"put map:prices 1 {"cents":-1}"#, "another value type"),
-        (r#"put map:prices 1 {"cents":"#, "another value type"),
+        (r#"put map:prices 1 {"cents":"#, "not valid JSON"),
         ("put cell:cell 256", "another value type"),
         ("put map:prices 1", "is a map; pass a key and a value"),
         ("remove map:prices", "is a map; pass a key"),
@@ -434,7 +434,7 @@ async fn tap_prints_typed_and_raw_messages_and_needs_a_ticket() {
     };
     bounded(async {
         let printed = output(&node, "tap raw --last 5 --count 1").await;
-        assert_eq!(printed, line(r#"{"base64":"YWJj"}"#));
+        assert_eq!(printed, line(r#"{"$bytes":"YWJj"}"#));
         fails(&node, "tap Price", "--ticket-file").await;
         let token = ticket(SecretKey::from(OPERATOR).peer_id()).data;
         let mut tap = command(&node, "tap Price --last 5 --count 1");
