@@ -172,12 +172,11 @@ impl Variables {
             let reason = "not supported; use SMALTI_NETWORK_SECRET or SMALTI_NODE_KEY";
             return Err(invalid("SMALTI_SECRET", reason));
         }
-        let missing = || invalid("SMALTI_NETWORK", "not set; set it to the network's name");
-        let network = self.text("SMALTI_NETWORK")?.ok_or_else(missing)?;
+        let network = self.text("SMALTI_NETWORK")?;
         let peers = self.read("SMALTI_BOOTSTRAP", bootstrap_peers)?;
         let tags = self.list("SMALTI_TAG", list_item)?;
         let advertised = self.list("SMALTI_ADVERTISE", |it| setting::address(it.trim()))?;
-        let mut builder = NetworkBuilder::new(network)
+        let mut builder = NetworkBuilder::new(network.unwrap_or_default())
             .with_addresses(self.read("SMALTI_LISTEN", setting::address)?)
             .with_advertised_addresses(advertised)
             .with_bootstrap(peers.unwrap_or_default())
@@ -230,7 +229,9 @@ impl Variables {
                 builder = enable(builder);
             }
         }
-        Ok(builder)
+        // This error comes last, because a damaged variable may contain the later lines of a file.
+        let missing = || invalid("SMALTI_NETWORK", "not set; set it to the network's name");
+        network.map(|_| builder).ok_or_else(missing)
     }
 
     fn value(&self, name: &str) -> Option<&OsStr> {

@@ -16,20 +16,17 @@ use tracing_subscriber::EnvFilter;
 
 /// Checks the command line and the environment of the process.
 pub(crate) fn check(command: Command) -> Result<(), Error> {
-    let mut command = with_raw_values(command);
-    // The actual parser fails too, and reports the usage error or prints the help.
+    // A missing option may be the effect of a damaged variable, so usage errors come second.
+    let mut command = with_raw_values(command).ignore_errors(true);
     let Ok(matches) = command.try_get_matches_from_mut(std::env::args_os()) else {
-        return check_variable_names();
+        // The user has asked for the help or the version.
+        return Ok(());
     };
-    check_variable_names()?;
+    std::env::vars_os().try_for_each(|(name, _)| setting::check_variable_name(&name))?;
     check_options(&command, &matches)?;
     let filter = std::env::var_os("SMALTI_LOG").filter(|it| !it.is_empty());
     let checked = filter.map_or(Ok(()), |filter| check_log_filter(&filter));
     checked.map_err(|error| context("environment variable SMALTI_LOG", error))
-}
-
-fn check_variable_names() -> Result<(), Error> {
-    std::env::vars_os().try_for_each(|(name, _)| setting::check_variable_name(&name))
 }
 
 fn check_log_filter(filter: &OsStr) -> Result<(), Error> {

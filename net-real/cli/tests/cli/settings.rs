@@ -91,6 +91,17 @@ fn options_follow_the_rule() {
     }
 }
 
+#[test]
+fn a_damaged_variable_is_reported_before_a_missing_one_but_permits_the_help() {
+    let variables = [("SMALTI_DATA_DIR", "data\rSMALTI_NETWORK=shop\r")];
+    let error = NetworkBuilder::from_vars(variables).unwrap_err();
+    assert!(error.to_string().contains("line ending"), "{error}");
+    let printed = usage_error(smalti(&["node"]).envs(variables));
+    assert_eq!(printed, format!("error: {error}\n"));
+    let help = smalti(&["node", "--help"]).envs(variables).output();
+    assert!(help.unwrap().status.success());
+}
+
 fn derive(setting: &str, text: &str) -> String {
     let mut command = smalti(&["derive", setting]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
