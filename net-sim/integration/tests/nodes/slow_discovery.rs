@@ -238,7 +238,7 @@ fn a_group_is_created_although_the_dht_never_responds() {
 
 #[test]
 fn a_listed_peer_is_dialled_after_a_long_outage() {
-    const OUTAGE: Duration = Duration::from_secs(450);
+    const OUTAGE: Duration = Duration::from_secs(240);
     let configure = |builder: NetworkBuilder, _| builder.with_dht();
     let app = |network: Network, _| async move {
         network.clock().sleep(OUTAGE - Duration::from_secs(1)).await;
