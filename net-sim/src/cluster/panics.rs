@@ -36,6 +36,7 @@ struct WatchedExecutor {
     id: tokio::runtime::Id,
     first: FirstPanic,
     is_quiet: bool,
+    has_crashed: bool,
 }
 
 /// The executors of all runs in progress.
@@ -130,8 +131,19 @@ pub(super) fn watch_blocking_threads() {
         id: Handle::current().id(),
         first: first.expect("a host should run within a run"),
         is_quiet: IS_QUIET.get(),
+        has_crashed: false,
     };
     EXECUTORS.lock().ignore_poison().push(executor);
+}
+
+/// Ignores all further panics of the blocking threads of `executor`, whose host is crashing.
+///
+/// A real crash ends these threads. Here, they survive and see the channels of their tasks close.
+pub(super) fn ignore_blocking_threads(executor: &Handle) {
+    let mut executors = EXECUTORS.lock().ignore_poison();
+    if let Some(found) = executors.iter_mut().find(|it| it.id == executor.id()) {
+        found.has_crashed = true;
+    }
 }
 
 /// A guard that records the panics of this thread, and of the [executors](watch_blocking_threads)
@@ -206,7 +218,7 @@ fn print_only_on_abort(info: &PanicHookInfo<'_>) {
     });
 }
 
-/// Records the panic if it is the first of its run. Returns whether it belongs to a quiet run.
+/// Records the panic if it is the first of its run. Returns whether it must not be printed.
 fn record_panic(info: &PanicHookInfo<'_>) -> bool {
     let executor = Handle::try_current().ok().map(|handle| handle.id());
     // A second panic would abort the process, so tolerate a cell that is borrowed or destroyed.
@@ -218,6 +230,9 @@ fn record_panic(info: &PanicHookInfo<'_>) -> bool {
         let Some(found) = executors.iter().find(|it| Some(it.id) == executor) else {
             return false;
         };
+        if found.has_crashed {
+            return true;
+        }
         (found.first.clone(), found.is_quiet)
     };
     let payload = info.payload();

@@ -18,7 +18,7 @@ use tokio::task::LocalSet;
 use self::on_demand::OnDemandExecutor;
 use self::turmoil::TurmoilExecutor;
 use super::operations::SCRIPT;
-use super::panics::tear_down;
+use super::panics::{ignore_blocking_threads, tear_down};
 use super::running::run_host;
 use super::simulation::{App, LocalFuture, Simulation};
 use super::state::Run;
@@ -112,6 +112,10 @@ impl Executors {
             let state = self.run.lock();
             let clock = state.host(node).clock;
             let has_exited = state.host(node).has_exited;
+            // At the end of the run, a thread's panic still counts, however slow the thread is.
+            if let Some(runtime) = runtime.as_ref().filter(|_| !has_exited && !state.is_over) {
+                ignore_blocking_threads(runtime);
+            }
             // The tasks may have run until the end of the step in which the run has failed.
             let now = if state.is_over {
                 state.now + state.step

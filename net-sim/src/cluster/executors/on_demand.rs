@@ -16,10 +16,10 @@ use crate::intercept::Clocks;
 use crate::time::SimTime;
 
 pub(super) struct OnDemandExecutor {
-    // This field is declared first so that it is dropped first. Dropping it cancels all tasks,
-    // including those that the application has spawned.
-    runtime: Runtime,
+    // The fields are dropped in this order. The runtime cancels the spawned tasks, and then waits
+    // for its blocking threads, which may in turn wait for the application.
     application: Application,
+    runtime: Runtime,
     metrics: RuntimeMetrics,
     timers: Timers,
     /// Set when no task is runnable.

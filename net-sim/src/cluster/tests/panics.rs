@@ -4,6 +4,7 @@
     reason = "applications spawn tasks with tokio"
 )]
 
+use std::sync::mpsc::RecvTimeoutError::Disconnected;
 use std::sync::{Arc, Barrier, mpsc};
 use std::time::Duration;
 
@@ -88,6 +89,38 @@ fn a_blocking_thread_that_panics_after_the_last_step_fails_the_run() {
     });
     let simulation = simulation.script(|control| async move { control.sleep(SECOND).await });
     assert_panics(&simulation, Some("a"));
+}
+
+#[test]
+fn a_blocking_thread_that_waits_for_the_main_task_ends_with_the_run() {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.service("a", |_| async {
+        let (_jobs, queue) = mpsc::channel::<()>();
+        start_blocking(move || assert_eq!(queue.recv_timeout(SECOND * 60), Err(Disconnected)));
+        std::future::pending().await
+    });
+    let simulation = simulation.script(|control| async move { control.sleep(SECOND).await });
+    simulation.run().unwrap();
+}
+
+#[test]
+fn a_panic_that_a_crash_causes_in_a_blocking_thread_is_ignored() {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.service("a", |_| async {
+        let (jobs, queue) = mpsc::channel::<()>();
+        tokio::spawn(async move {
+            let _jobs = jobs;
+            std::future::pending::<()>().await;
+        });
+        start_blocking(move || queue.recv().expect("the task never ends"));
+        std::future::pending().await
+    });
+    let simulation = simulation.script(|control| async move {
+        control.sleep(SECOND).await;
+        control.crash("a");
+        control.sleep(SECOND).await;
+    });
+    simulation.run().unwrap();
 }
 
 #[test]
