@@ -114,7 +114,8 @@ impl TdxHandle {
     /// Returns the measurements of the trust domain in which this process runs.
     ///
     /// Print them to find the values that peers pass to [`Tdx::require_mrtd`] and related methods.
-    /// Each call generates a quote, and blocks the thread for up to 30 s.
+    /// Each call generates a quote, and blocks the thread for up to 30 s. The host delivers the
+    /// quote and can replace it, so use the values only if you trust that host.
     ///
     /// # Errors
     /// Fails if the process does not run in a trust domain, or cannot obtain a quote.

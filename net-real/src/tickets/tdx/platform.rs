@@ -108,10 +108,15 @@ impl Platform {
     ///
     /// The running system may have extended RTMR3 since then.
     pub(super) fn first_measurements(&self) -> io::Result<Measurements> {
-        match self.first_measurements.get() {
-            Some(measurements) => Ok(*measurements),
+        match self.known_measurements() {
+            Some(measurements) => Ok(measurements),
             None => Ok(self.quote(&[0; 64])?.measurements),
         }
+    }
+
+    /// Returns the measurements in the first quote, if there has been one. Never blocks.
+    pub(super) fn known_measurements(&self) -> Option<Measurements> {
+        self.first_measurements.get().copied()
     }
 
     pub(super) fn collateral(&self) -> io::Result<QuoteCollateralV3> {

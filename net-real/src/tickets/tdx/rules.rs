@@ -32,10 +32,15 @@ const REVALIDATION_INTERVAL: Duration = Duration::from_secs(3_600);
 ///
 /// The `require_own_*` methods use the first quote of the [process-wide platform][use_platform].
 /// Call [`install_own_ticket`][install] before them. Otherwise, they block the thread for up to
-/// 30 s to generate that quote, and the validator rejects all peers if this fails.
+/// 30 s to generate that quote. If this fails, the validator rejects all peers until
+/// `install_own_ticket` or [`available`][available] has obtained a quote.
+///
+/// **The `require_own_*` methods trust the host,** which delivers that quote and can replace it
+/// with the quote of another trust domain. If the host is not trusted, require explicit values.
 ///
 /// [use_platform]: super::use_platform
 /// [install]: super::TdxHandle::install_own_ticket
+/// [available]: super::TdxHandle::available
 ///
 /// # Examples
 /// ```no_run
@@ -52,6 +57,8 @@ const REVALIDATION_INTERVAL: Duration = Duration::from_secs(3_600);
 pub struct Tdx {
     variants: Vec<Variant>,
     own: Variant,
+    /// The platform whose first quote will provide the unknown registers of `own`.
+    awaited: Option<Platform>,
     tcb: Tcb,
     max_age: Option<Duration>,
     root: Option<Arc<[u8]>>,
@@ -64,8 +71,8 @@ pub struct Tdx {
 #[must_use]
 pub struct Variant {
     required: BTreeMap<Register, Measurement>,
-    /// The registers that must match this node's own measurements, but whose own values could not
-    /// be read. No peer can meet such a requirement.
+    /// The registers that must match this node's own measurements, but whose own values have not
+    /// been read yet. No peer can meet such a requirement.
     unknown: BTreeSet<Register>,
 }
 
@@ -95,7 +102,7 @@ impl Variant {
     fn mismatch(&self, measured: &Measurements) -> Option<String> {
         if !self.unknown.is_empty() {
             let reason = "this node's own measurements are required, but it does not run in a \
-                          trust domain, or obtained no quote when the validator was created";
+                          trust domain, or has not obtained a quote yet";
             return Some(reason.to_owned());
         }
         let mut required = self.required.iter();
@@ -276,6 +283,7 @@ impl Tdx {
         Self {
             variants: Vec::new(),
             own: Variant::new(),
+            awaited: None,
             tcb: Tcb::default(),
             max_age: None,
             root: platform.root.clone(),
@@ -313,16 +321,18 @@ impl Tdx {
         self.require(Register::Rtmr3, measurement)
     }
 
-    fn require_own(mut self, register: Register) -> Self {
-        match platform().first_measurements() {
+    pub(super) fn require_own(mut self, platform: &Platform, register: Register) -> Self {
+        match platform.first_measurements() {
             Ok(own) => self.require(register, own.get(register)),
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "failed to read this node's TDX measurements; rejecting all peers"
+                    "failed to read this node's TDX measurements; rejecting all peers until it \
+                     obtains a quote"
                 );
                 self.own.required.remove(&register);
                 self.own.unknown.insert(register);
+                self.awaited = Some(platform.clone());
                 self
             }
         }
@@ -332,28 +342,28 @@ impl Tdx {
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
     pub fn require_own_mrtd(self) -> Self {
-        self.require_own(Register::Mrtd)
+        self.require_own(platform(), Register::Mrtd)
     }
 
     /// Requires the same RTMR0 (firmware configuration) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
     pub fn require_own_rtmr0(self) -> Self {
-        self.require_own(Register::Rtmr0)
+        self.require_own(platform(), Register::Rtmr0)
     }
 
     /// Requires the same RTMR1 (boot loader or kernel) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
     pub fn require_own_rtmr1(self) -> Self {
-        self.require_own(Register::Rtmr1)
+        self.require_own(platform(), Register::Rtmr1)
     }
 
     /// Requires the same RTMR2 (kernel command line and initial file system) as this process.
     ///
     /// If this process does not run in a trust domain, all peers are rejected.
     pub fn require_own_rtmr2(self) -> Self {
-        self.require_own(Register::Rtmr2)
+        self.require_own(platform(), Register::Rtmr2)
     }
 
     /// Also accepts trust domains with the measurements of `variant`, for example during a rolling
@@ -392,12 +402,24 @@ impl Tdx {
         self
     }
 
+    /// Returns the validator's own requirements, including those that a later quote has provided.
+    fn requirements(&self) -> Variant {
+        let Some(local) = self.awaited.as_ref().and_then(Platform::known_measurements) else {
+            return self.own.clone();
+        };
+        let unknown = self.own.unknown.iter();
+        unknown.fold(self.own.clone(), |all, register| {
+            all.require(*register, local.get(*register))
+        })
+    }
+
     /// Describes a mismatch if `measured` matches none of the allowed variants.
     fn mismatch(&self, measured: &Measurements) -> Option<String> {
-        let has_only_variants = self.own == Variant::new() && !self.variants.is_empty();
+        let base = self.requirements();
+        let has_only_variants = base == Variant::new() && !self.variants.is_empty();
         // If only the variants have requirements, one of them must match.
-        let own = (!has_only_variants).then(|| self.own.clone());
-        let variants = self.variants.iter().map(|it| it.overriding(&self.own));
+        let own = (!has_only_variants).then(|| base.clone());
+        let variants = self.variants.iter().map(|it| it.overriding(&base));
         let allowed: Vec<Variant> = own.into_iter().chain(variants).collect();
         let mismatches = allowed.iter().map(|it| it.mismatch(measured));
         mismatches.collect::<Option<Vec<_>>>()?.into_iter().next()
@@ -434,11 +456,13 @@ impl TicketValidator for Tdx {
         // The pattern is exhaustive, so that a new setting cannot be forgotten.
         let Self {
             variants,
-            own,
+            own: _,
+            awaited: _,
             tcb,
             max_age,
             root,
         } = self;
+        let own = self.requirements();
         let root = root.as_ref().map(|it| Digest::of("root", &[it]).short());
         format!(
             "required={own:?} variants={variants:?} tcb={tcb:?} max_age={max_age:?} root={root:?}"
@@ -488,7 +512,7 @@ impl TicketValidator for Tdx {
 impl fmt::Debug for Tdx {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tdx")
-            .field("required", &self.own)
+            .field("required", &self.requirements())
             .field("variants", &self.variants)
             .field("tcb", &self.tcb)
             .finish_non_exhaustive()

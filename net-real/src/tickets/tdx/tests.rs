@@ -330,6 +330,29 @@ fn only_a_tdx_quote_yields_measurements_and_they_outlast_later_failures() {
     }
 }
 
+#[test]
+fn own_measurements_apply_once_a_quote_succeeds_after_a_failure() {
+    let machine = machine();
+    let quotes = vec![machine.quote(&[0; 64]).unwrap(), Vec::new()];
+    let local = Platform::new(Recorded(Mutex::new(quotes)));
+    let trusting = Tdx::on(&machine.platform().unwrap());
+    let same_kernel = || trusting.clone().require_own(&local, Register::Rtmr1);
+    let early = same_kernel();
+    let peer = ticket(&machine, node(), NOW);
+    let reason = validate(&early, &peer, NOW).unwrap_err();
+    assert!(reason.contains("has not obtained a quote"), "{reason}");
+
+    local.quote(&[0; 64]).unwrap();
+    validate(&early, &peer, NOW).unwrap();
+    // Two handles of one group must have the same settings.
+    assert_eq!(early.settings(), same_kernel().settings());
+    let expected = trusting.clone().require_rtmr1(measurement(3));
+    assert_eq!(early.settings(), expected.settings());
+    let replaced = early.require_rtmr1(measurement(9));
+    let reason = validate(&replaced, &peer, NOW).unwrap_err();
+    assert!(reason.contains("RTMR1 is 0303"), "{reason}");
+}
+
 fn new_directory(name: &str) -> PathBuf {
     let name = format!("smalti-tdx-{name}-{}", std::process::id());
     let directory = std::env::temp_dir().join(name);
