@@ -25,21 +25,25 @@ const PREFETCH_LEN: usize = 1 << 20;
 /// A store that fits in memory would otherwise show damage only after a reboot, when the node can
 /// no longer repair it from its memory. Cancel safe.
 pub(crate) async fn evict_files(tasks: &Tasks, disk: Arc<dyn Disk>) {
-    let runtime = &**tasks.runtime();
-    let warn = |error: io::Error| {
-        warn_limited!(tasks, %error, "failed to access a file for its verification");
-    };
     let listed = disk.clone();
-    let names = run_blocking(runtime, "list files", move || listed.list()).await;
-    let names = names.and_then(|names| names.map_err(warn).ok());
+    let names = run_blocking(&**tasks.runtime(), "list files", move || listed.list()).await;
+    let names = names.and_then(|names| names.inspect_err(|it| warn(tasks, it)).ok());
     for name in names.into_iter().flatten().filter(|it| is_store_file(it)) {
-        let disk = disk.clone();
-        // The store may have removed or renamed the file in the meantime.
-        let evict = move || unless_missing(evict_file(&*disk, &name));
-        if let Some(Err(error)) = run_blocking(runtime, "evict a file", evict).await {
-            warn(error);
-        }
+        evict_or_warn(tasks, disk.clone(), name).await;
     }
+}
+
+/// Evicts one file. The verification that follows decides whether a failure is damage.
+pub(super) async fn evict_or_warn(tasks: &Tasks, disk: Arc<dyn Disk>, name: String) {
+    // The store may have removed or renamed the file in the meantime.
+    let evict = move || unless_missing(evict_file(&*disk, &name));
+    if let Some(Err(error)) = run_blocking(&**tasks.runtime(), "evict a file", evict).await {
+        warn(tasks, &error);
+    }
+}
+
+fn warn(tasks: &Tasks, error: &io::Error) {
+    warn_limited!(tasks, %error, "failed to access a file for its verification");
 }
 
 /// Evicts one file. Blocks.
@@ -80,6 +84,11 @@ impl Verification {
             verified.damage.map(report);
             len += self.pause_after(verified.len).await;
             next = verified.next;
+        }
+        // Safety: a leaving member may delete the only other copy of the events, which memory
+        // cannot repair. Before a verification in the background, all files are evicted together.
+        if !self.is_background {
+            self.events.evict().await;
         }
         let status = self.events.status();
         let end = status.unverified_from.unwrap_or(status.lineage.end());

@@ -63,30 +63,70 @@ async fn only_windows_warns_about_a_data_directory() {
     assert_eq!(warnings, usize::from(cfg!(windows)), "{log}");
 }
 
-/// The target directory is on a device, whereas `/tmp` may be in memory.
+/// Returns a directory below the target directory, because `/tmp` may be in memory.
+#[cfg(target_os = "linux")]
+fn scratch_on_a_device(name: &str) -> NodeScratchDir {
+    let name = format!("{name}-{}", std::process::id());
+    NodeScratchDir(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name))
+}
+
+/// Returns the bytes that `task`, which is `self` or `thread-self`, has read from devices.
+#[cfg(target_os = "linux")]
+fn fetched_bytes(task: &str) -> u64 {
+    let counters = std::fs::read_to_string(format!("/proc/{task}/io")).expect("Linux counts I/O");
+    let mut counters = counters.lines();
+    let bytes = counters.find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
+    bytes.expect("the counter exists")
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_background_verification_evicts_the_page_cache() {
-    let name = format!("evicted-{}", std::process::id());
-    let scratch = NodeScratchDir(PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
+    let scratch = scratch_on_a_device("evicted");
     let node = bounded(scratch.node().build()).await.unwrap();
     // No group owns this file, so the verification does not read it into the cache again.
     let path = scratch.0.join("events-of-no-group");
     std::fs::write(&path, vec![1; 64 << 10]).unwrap();
     std::fs::File::open(&path).unwrap().sync_all().unwrap();
-    let fetched_bytes = || {
-        let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-        let mut counters = counters.lines();
-        let bytes = counters.find_map(|line| line.strip_prefix("read_bytes: "));
-        bytes.unwrap().parse::<u64>().unwrap()
-    };
     tokio::time::pause();
     tokio::time::sleep(std::time::Duration::from_secs(11)).await;
     tokio::time::resume();
-    let before = fetched_bytes();
+    let before = fetched_bytes("thread-self");
     std::fs::read(&path).unwrap();
-    assert!(fetched_bytes() - before >= 64 << 10, "the file is cached");
+    let fetched = fetched_bytes("thread-self") - before;
+    assert!(fetched >= 64 << 10, "the file is cached");
     bounded(node.shutdown()).await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_last_copy_of_a_log_is_read_from_the_device_before_a_member_leaves() {
+    use smalti::logs::Log;
+
+    let scratch = ["stays", "leaves"].map(scratch_on_a_device);
+    let stays = bounded(scratch[0].node().build()).await.unwrap();
+    let log = Log::<String>::builder(&stays, "audit").online_writer();
+    let log = bounded(log).await.unwrap();
+    for _ in 0..32 {
+        bounded(log.append("a".repeat(64 << 10))).await.unwrap();
+    }
+    let leaves = scratch[1].node().with_bootstrap(stays.local().addr());
+    let leaves = bounded(leaves.build()).await.unwrap();
+    let copy = Log::<String>::builder(&leaves, "audit").online_writer();
+    let _copy = bounded(copy).await.unwrap();
+    // Linux evicts only the pages that are synced.
+    let entries = std::fs::read_dir(&scratch[0].0).unwrap();
+    for file in entries.filter_map(|it| std::fs::File::open(it.unwrap().path()).ok()) {
+        file.sync_all().unwrap();
+    }
+    let before = fetched_bytes("self");
+    for group in leaves.groups().joined() {
+        bounded(leaves.groups().leave(group)).await.unwrap();
+    }
+    let fetched = fetched_bytes("self") - before;
+    assert!(fetched >= 1 << 20, "only {fetched} bytes were read");
+    bounded(leaves.shutdown()).await;
+    bounded(stays.shutdown()).await;
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use crate::runtime::Disk;
 use crate::store::ReadWatchdog;
 use crate::store::events::budget::EventBudget;
 use crate::store::events::file::{EventFile, FileRead, READ_LEN, covering, read_across_files};
+use crate::store::verification::evict_or_warn;
 use crate::task::{Tasks, warn_limited};
 use crate::watch;
 
@@ -276,6 +277,17 @@ impl EventStore {
     pub(crate) async fn read_pinned(&self, offsets: Range<u64>) -> EventRead {
         self.read_for(offsets, ReadPurpose::Backup, &*self.report_damage)
             .await
+    }
+
+    /// Evicts the files from the cache, so that the next reads reach the device. Cancel safe.
+    pub(crate) async fn evict(&self) {
+        let names = Vec::from_iter(self.view.borrow().files.iter().map(EventFile::name));
+        for name in names {
+            let Some(disk) = self.disk.upgrade() else {
+                return;
+            };
+            evict_or_warn(&self.tasks, disk, name).await;
+        }
     }
 
     /// Reads the first events of `offsets` from the files, and passes any new damage to `report`.
