@@ -43,8 +43,9 @@
 //! of the CLI and to a `Config`:
 //!
 //! - It is empty, except for `SMALTI_ZONE`, or it is not UTF-8.
-//! - It begins with a quote or with `~`, or begins or ends with a space.
-//! - It contains a control character, an invisible character or a ` #` comment.
+//! - It begins with `~`, or begins or ends with a space.
+//! - It begins with a quote. A secret may do so, unless it also ends with one.
+//! - It contains a control character, an invisible character or a ` #` comment. ` #2` is valid.
 //! - It contains `${..}` or `$(..)`, or has a path component `$NAME` or `%NAME%`.
 //!
 //! Whitespace around the items of a list is ignored, and so is the final line ending of a network
@@ -198,7 +199,7 @@ impl Variables {
             builder = builder.with_accepted_secret(secret);
         }
         // Safety: 0.1.0 hashed this variable's line ending, so removing it would change the id.
-        if let Some(key) = self.secret("SMALTI_NODE_KEY", setting::check)? {
+        if let Some(key) = self.secret("SMALTI_NODE_KEY", setting::check_secret)? {
             builder = builder.with_secret_key(derive_key(&key));
         }
         if let Some(directory) = self.text("SMALTI_DATA_DIR")? {
@@ -283,7 +284,7 @@ impl Variables {
 }
 
 fn network_secret(text: &str) -> Result<&str, Error> {
-    setting::check(setting::without_line_ending(text))
+    setting::check_secret(setting::without_line_ending(text))
 }
 
 /// Reads a secret from the file at `path`, ignoring trailing newlines.

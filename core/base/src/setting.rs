@@ -23,9 +23,24 @@ pub fn utf8(value: &OsStr) -> Result<&str, Error> {
 
 /// Returns `text` if it follows the rule.
 pub fn check(text: &str) -> Result<&str, Error> {
-    let flaw = if text.trim().is_empty() {
-        "is empty; set a value or remove the setting"
-    } else if text.ends_with(['\r', '\n']) {
+    // The closing quote may be missing, or be in a later item of a list.
+    check_with_quotes(text, |text| text.starts_with(QUOTES))
+}
+
+/// Like [`check`], but accepts a leading quote that is not closed, as in a generated password.
+pub fn check_secret(text: &str) -> Result<&str, Error> {
+    check_with_quotes(text, |text| {
+        text.starts_with(QUOTES) && text.ends_with(QUOTES)
+    })
+}
+
+fn check_with_quotes(text: &str, is_quoted: fn(&str) -> bool) -> Result<&str, Error> {
+    if text.trim().is_empty() {
+        return Err(invalid_input(
+            "the value is empty; set a value or remove the setting",
+        ));
+    }
+    let flaw = if text.ends_with(['\r', '\n']) {
         "ends with a line ending; remove it, and save an environment file with LF instead of CRLF"
     } else if text.starts_with('\u{feff}') {
         "begins with a byte order mark; remove it"
@@ -33,18 +48,27 @@ pub fn check(text: &str) -> Result<&str, Error> {
         "begins or ends with a space; remove it"
     } else if text.contains(is_unprintable) {
         "contains a control character or an invisible character; remove it"
-    } else if text.starts_with(QUOTES) {
+    } else if is_quoted(text) {
         "begins with a quote, which would be a part of it; remove the quotes"
     } else if text.starts_with('~') {
         "begins with `~`, which is not expanded; write the full path"
     } else if has_reference(text) {
         "refers to a variable, which is not expanded; write the variable's value"
-    } else if text.contains(" #") {
+    } else if has_comment(text) {
         "contains a comment, which would be a part of it; move the comment to its own line"
     } else {
         return Ok(text);
     };
-    Err(invalid_input(format!("the value {flaw}")))
+    // Safety: the remedy alone would give an existing node another directory, network or id.
+    Err(invalid_input(format!(
+        "the value {flaw} (if a node has run with this value, follow CHANGELOG.md instead)"
+    )))
+}
+
+/// Returns whether `text` contains ` #`, other than in a number as in `rack #2`.
+fn has_comment(text: &str) -> bool {
+    let is_number = |rest: &str| rest.starts_with(|char: char| char.is_ascii_digit());
+    !text.split(" #").skip(1).all(is_number)
 }
 
 /// Returns whether `text` contains `${..}` or `$(..)`, or has a path component `$NAME` or `%NAME%`.
@@ -116,7 +140,7 @@ mod tests {
             ("`~`", &["~", "~/hunter", "~hunter/data"]),
             ("variable", &["${hunter}", "/a/${B:-hunter}", "$(hunter)-0"]),
             ("variable", &["$HOME/hunter", "$KEY", r"%APPDATA%\hunter"]),
-            ("comment", &["/hunter # the volume"]),
+            ("comment", &["/hunter # the volume", "hunter #2 #old"]),
         ] {
             for value in values {
                 let error = check(value).expect_err(value).to_string();
@@ -133,12 +157,24 @@ mod tests {
             r"C:\PROGRA~1\shop",
             r"\\host\C$\a",
             "./~",
+            "/mnt/disk #2/shop",
         ];
         let others = [
             "größe", "Bob's", "$2b$12$x", "$ecret", "a#b%c${", "q8Z+/w==",
         ];
         for value in paths.into_iter().chain(others) {
             assert_eq!(check(value), Ok(value));
+        }
+    }
+
+    #[test]
+    fn a_secret_may_begin_with_a_quote_that_is_not_closed() {
+        for secret in ["'tis the season", "\"x8'k", "we are #1"] {
+            assert_eq!(check_secret(secret), Ok(secret));
+        }
+        for secret in ["'a'", "“a”", "\"a\" # old", "\"a\" ", "$(smalti secret)"] {
+            let error = check_secret(secret).expect_err(secret).to_string();
+            assert!(error.contains("follow CHANGELOG.md"), "{error}");
         }
     }
 

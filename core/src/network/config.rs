@@ -109,24 +109,24 @@ impl Config {
     /// quote the line of a secret, and an application can assign the fields, so the deserialization
     /// does not check them.
     pub(super) fn validate(&self) -> Result<(), Error> {
-        let directory = self.data_dir.iter().map(|it| ("data_dir", it.as_os_str()));
-        let texts = [
-            ("name", self.name.as_deref()),
-            ("zone", self.zone.as_deref().filter(|it| !it.is_empty())),
-            ("node_key", self.node_key.as_ref().map(Secret::text)),
-            (
-                "network_secret",
-                self.network_secret.as_ref().map(Secret::text),
-            ),
-        ];
-        let accepted = self.accepted_secrets.iter();
-        let accepted = accepted.map(|it| ("accepted_secrets", Some(it.text())));
-        let texts = texts.into_iter().chain(accepted);
-        let texts = texts.filter_map(|(field, text)| Some((field, OsStr::new(text?))));
-        for (field, value) in texts.chain(directory) {
-            setting::utf8(value)
-                .and_then(setting::check)
-                .map_err(|error| context(format_args!("invalid setting `{field}`"), error))?;
+        let invalid = |field, error| context(format_args!("invalid setting `{field}`"), error);
+        let zone = self.zone.as_ref().filter(|it| !it.is_empty());
+        for (field, value) in [
+            ("name", self.name.as_ref().map(OsStr::new)),
+            ("zone", zone.map(OsStr::new)),
+            ("data_dir", self.data_dir.as_ref().map(OsStr::new)),
+        ] {
+            let checked = value.map(|it| setting::check(setting::utf8(it)?));
+            checked.transpose().map_err(|it| invalid(field, it))?;
+        }
+        for (field, secrets) in [
+            ("node_key", self.node_key.as_slice()),
+            ("network_secret", self.network_secret.as_slice()),
+            ("accepted_secrets", self.accepted_secrets.as_slice()),
+        ] {
+            for secret in secrets {
+                setting::check_secret(secret.text()).map_err(|it| invalid(field, it))?;
+            }
         }
         Ok(())
     }

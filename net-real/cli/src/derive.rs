@@ -27,6 +27,11 @@ pub(crate) fn run(setting: DerivedSetting) -> Result<(), Failure> {
         let message = format!("the input exceeds the maximum of {INPUT_LEN_MAX} bytes");
         return Err(Failure::Impossible(message));
     }
+    // Safety: an unset variable expands to nothing, and anyone can derive the key of that text.
+    if text.trim().is_empty() {
+        let message = "the input is empty; check that the variable is set";
+        return Err(Failure::Impossible(message.to_owned()));
+    }
     let digits = match setting {
         DerivedSetting::Network => NetworkId::from(text).to_string(),
         DerivedSetting::Key => secret::digits(&SecretKey::from(text.as_str())),

@@ -22,6 +22,10 @@ pub(crate) fn check(command: Command) -> Result<(), Error> {
         // The user has asked for the help or the version.
         return Ok(());
     };
+    // This command repairs a damaged environment, so it must run in one.
+    if matches.subcommand_name() == Some("derive") {
+        return Ok(());
+    }
     std::env::vars_os().try_for_each(|(name, _)| setting::check_variable_name(&name))?;
     check_options(&command, &matches)?;
     let filter = std::env::var_os("SMALTI_LOG").filter(|it| !it.is_empty());
@@ -76,16 +80,17 @@ fn check_options(command: &Command, matches: &ArgMatches) -> Result<(), Error> {
 
 fn check_value(option: &Arg, value: &OsStr) -> Result<(), Error> {
     let text = setting::utf8(value)?;
-    let text = match option.get_id().as_str() {
+    let checked = match option.get_id().as_str() {
         "message_key" => return Ok(()),
         "bootstrap" => return bootstrap_peers(text).map(drop),
         // Safety: the library ignores the line ending of only these secrets. In a node key or an
         // operator key, 0.1.0 hashed it, so removing it would change the id.
         "network_secret" | "accepted_secret" | "group_secret" | "write_key" | "ticket" => {
-            setting::without_line_ending(text)
+            setting::check_secret(setting::without_line_ending(text))
         }
-        _ if option.get_value_delimiter().is_some() => text.trim(),
-        _ => text,
+        "node_key" | "operator_key" => setting::check_secret(text),
+        _ if option.get_value_delimiter().is_some() => setting::check(text.trim()),
+        _ => setting::check(text),
     };
-    setting::check(text).map(drop)
+    checked.map(drop)
 }

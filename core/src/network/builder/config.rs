@@ -253,11 +253,11 @@ mod tests {
 
     #[test]
     fn a_secret_may_end_with_a_line_ending_and_a_zone_may_be_empty() {
-        let config = parse(json!({ "node_key": "a\r\n", "zone": "" }));
+        let config = parse(json!({ "node_key": "'a\r\n", "zone": "" }));
         assert_eq!(config.validate(), Ok(()));
         let builder = NetworkBuilder::new("test").with_config(config);
         let key = builder.apply_config().secret_key.unwrap();
-        assert_eq!(key.peer_id(), SecretKey::from("a").peer_id());
+        assert_eq!(key.peer_id(), SecretKey::from("'a").peer_id());
     }
 
     #[test]

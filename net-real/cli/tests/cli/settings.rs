@@ -102,8 +102,33 @@ fn a_damaged_variable_is_reported_before_a_missing_one_but_permits_the_help() {
     assert!(help.unwrap().status.success());
 }
 
+#[test]
+fn a_passphrase_may_begin_with_a_quote() {
+    let passphrase = "'tis our #1 passphrase";
+    let secrets = ["NETWORK_SECRET", "ACCEPTED_SECRET", "NODE_KEY"];
+    let secrets = secrets.map(|name| (format!("SMALTI_{name}"), passphrase));
+    let error = usage_error(refused_node().envs(secrets.clone()));
+    assert!(error.contains("no longer supported"), "{error}");
+    let network = ("SMALTI_NETWORK".to_owned(), "shop");
+    let builder = NetworkBuilder::from_vars(secrets.into_iter().chain([network]));
+    assert_eq!(builder.err(), None);
+}
+
+#[test]
+fn nothing_is_derived_from_an_unset_variable() {
+    for setting in ["network", "key"] {
+        let output = smalti(&["derive", setting]).stdin(Stdio::null()).output();
+        let output = output.unwrap();
+        assert!(!output.status.success() && output.stdout.is_empty());
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.contains("the input is empty"), "{error}");
+    }
+}
+
 fn derive(setting: &str, text: &str) -> String {
     let mut command = smalti(&["derive", setting]);
+    // The command runs in the node's old environment.
+    command.envs([("SMALTI_LOG", "\"info\""), ("\u{feff}SMALTI_TAG", "a")]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let written = child.stdin.take().unwrap().write_all(text.as_bytes());
