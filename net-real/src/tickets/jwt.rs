@@ -183,7 +183,8 @@ impl Jwt {
 
     /// Requires a claim with exactly this value, in addition to the claims already required.
     ///
-    /// For a list or a nested claim, use [`require_member`](Self::require_member). For `aud`, use
+    /// A second call with the same name replaces the value. For a list or a nested claim, use
+    /// [`require_member`](Self::require_member). For `aud`, use
     /// [`allow_audience`](Self::allow_audience).
     ///
     /// # Examples

@@ -345,14 +345,15 @@ impl VerifyingKey {
     /// - A JSON Web Key Set (RFC 7517), or one of its keys. Each key retains its id (`kid`).
     /// - PEM with any number of `PUBLIC KEY`, `RSA PUBLIC KEY` and `CERTIFICATE` sections. A
     ///   certificate only supplies its key: its signature and its validity period are not checked.
-    ///   The authorities of a certificate chain are omitted.
+    ///   It is omitted if it has issued another certificate of the file, or if it is marked as an
+    ///   authority and the file has another kind of key.
     ///
     /// A key's type determines its algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
     /// Ed25519, and RS256 for RSA. Keys for encryption are omitted, and other unusable keys are
     /// omitted with a warning in the log.
     ///
     /// The file may have a byte order mark, and its line breaks may be CRLF, spaces or the two
-    /// characters `\n`. Lines that start with `#` are ignored.
+    /// characters `\n`. Keys that are commented out with `#`, `;` or `//` are ignored.
     ///
     /// # Errors
     /// Fails if the file is not UTF-8, is malformed, or has no usable key. The error contains no

@@ -1,12 +1,69 @@
 //! The DER envelopes of keys. `ring` and `rustls` validate what is inside, but expose neither a
-//! conversion to PKCS #8 nor the parts of a public key.
+//! conversion to PKCS #8, the parts of a public key, nor the extensions of a certificate.
 
 use rustls::pki_types::AlgorithmIdentifier;
 
+const BOOLEAN: u8 = 0x01;
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const OCTET_STRING: u8 = 0x04;
+const OBJECT_IDENTIFIER: u8 = 0x06;
 const SEQUENCE: u8 = 0x30;
+
+/// The optional fields of a certificate.
+const VERSION: u8 = 0xa0;
+const EXTENSIONS: u8 = 0xa3;
+
+/// The object identifiers of two extensions.
+const KEY_USAGE: &[u8] = &[0x55, 0x1d, 0x0f];
+const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
+
+/// The key usages `digitalSignature` and `nonRepudiation`.
+const SIGNING_USAGES: u8 = 0b1100_0000;
+
+/// The fields of a certificate that state what its key is for (RFC 5280, section 4).
+pub(super) struct KeyPurpose<'a> {
+    pub(super) issuer: &'a [u8],
+    pub(super) subject: &'a [u8],
+    pub(super) is_authority: bool,
+    pub(super) may_sign: bool,
+}
+
+impl<'a> KeyPurpose<'a> {
+    pub(super) fn parse(certificate: &'a [u8]) -> Option<Self> {
+        let (fields, _signature) = read(SEQUENCE, read_last(SEQUENCE, certificate)?)?;
+        let (_serial, rest) = read(INTEGER, skip(VERSION, fields))?;
+        let (_algorithm, rest) = read(SEQUENCE, rest)?;
+        let (issuer, rest) = read(SEQUENCE, rest)?;
+        let (_validity, rest) = read(SEQUENCE, rest)?;
+        let (subject, rest) = read(SEQUENCE, rest)?;
+        let (_key, rest) = read(SEQUENCE, rest)?;
+        let mut extensions = match rest {
+            [] => rest,
+            _ => read_last(SEQUENCE, read_last(EXTENSIONS, rest)?)?,
+        };
+        let mut purpose = Self {
+            issuer,
+            subject,
+            is_authority: false,
+            may_sign: true,
+        };
+        while !extensions.is_empty() {
+            let extension;
+            (extension, extensions) = read(SEQUENCE, extensions)?;
+            let (id, rest) = read(OBJECT_IDENTIFIER, extension)?;
+            let value = read_last(OCTET_STRING, skip(BOOLEAN, rest))?;
+            if id == KEY_USAGE {
+                let usages = read_last(BIT_STRING, value)?.get(1);
+                purpose.may_sign = usages.is_some_and(|it| it & SIGNING_USAGES != 0);
+            } else if id == BASIC_CONSTRAINTS {
+                let flag = read(BOOLEAN, read_last(SEQUENCE, value)?);
+                purpose.is_authority = flag.is_some_and(|(flag, _)| flag != [0]);
+            }
+        }
+        Some(purpose)
+    }
+}
 
 /// The parts of a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
 pub(super) struct KeyInfo<'a> {
@@ -67,7 +124,7 @@ pub(in crate::tickets) fn ed25519_seed(pkcs8: &[u8]) -> Option<[u8; 32]> {
     read_last(OCTET_STRING, key)?.try_into().ok()
 }
 
-pub(super) fn sequence(contents: &[u8]) -> Vec<u8> {
+fn sequence(contents: &[u8]) -> Vec<u8> {
     write(SEQUENCE, contents)
 }
 
@@ -82,6 +139,11 @@ fn read(tag: u8, der: &[u8]) -> Option<(&[u8], &[u8])> {
         }
         _ => None,
     }
+}
+
+/// Removes the first element of `der` if it has `tag`.
+fn skip(tag: u8, der: &[u8]) -> &[u8] {
+    read(tag, der).map_or(der, |(_, rest)| rest)
 }
 
 fn read_last(tag: u8, der: &[u8]) -> Option<&[u8]> {

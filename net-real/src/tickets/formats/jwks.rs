@@ -31,8 +31,9 @@ pub(super) fn public_keys(text: &str) -> Result<Vec<Result<VerifyingKey, Error>>
 fn is_for_signatures(key: &Value) -> bool {
     // SPIFFE has its own name for the use.
     let has_use = key["use"].is_null() || key["use"] == "sig" || key["use"] == "jwt-svid";
-    let operations = key["key_ops"].as_array();
-    has_use && operations.is_none_or(|all| all.iter().any(|it| it == "verify"))
+    let operations = &key["key_ops"];
+    let mut listed = operations.as_array().into_iter().flatten();
+    has_use && (operations.is_null() || listed.any(|it| it == "verify"))
 }
 
 fn public_key(jwk: &Value) -> Result<VerifyingKey, Error> {

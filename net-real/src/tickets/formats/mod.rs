@@ -54,11 +54,16 @@ fn normalize(file: &[u8]) -> Result<String, Error> {
     let text = text.replace('\u{feff}', "");
     // A key that is commented out must not be trusted, even if it is on one line.
     let lines = text.split_inclusive(['\r', '\n']);
-    let lines = lines.filter(|line| !line.trim_start().starts_with('#'));
-    let text: String = lines.collect();
+    let text: String = lines.filter(|line| !is_comment(line)).collect();
     // Both formats treat a space like a line break, and JSON also allows it inside a string.
     let escapes = [r"\\r", r"\\n", r"\r", r"\n"].iter();
     Ok(escapes.fold(text, |text, escape| text.replace(escape, " ")))
+}
+
+fn is_comment(line: &str) -> bool {
+    let line = line.trim_start();
+    // A line of base64 can start with slashes too.
+    line.starts_with(['#', ';']) || (line.starts_with("//") && line.contains(pem::DASHES))
 }
 
 #[cfg(test)]

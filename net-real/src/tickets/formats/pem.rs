@@ -7,12 +7,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, 
 use smalti_base::Error;
 use smalti_base::id::PeerId;
 
-use super::der::{self, KeyInfo, RsaNumbers};
+use super::der::{self, KeyInfo, KeyPurpose, RsaNumbers};
 use super::{PRIVATE_KEY, normalize};
 use crate::tickets::keys::{SigningKey, VerifyingKey, invalid_key};
 
 /// The dashes on each side of a `BEGIN` or `END` marker.
-const DASHES: &str = "-----";
+pub(super) const DASHES: &str = "-----";
 
 pub(in crate::tickets) fn encode(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
@@ -73,29 +73,46 @@ pub(super) fn public_keys(text: &str) -> Result<Vec<Result<VerifyingKey, Error>>
     }
     let keys = sections::<SubjectPublicKeyInfoDer<'_>>(&text)?;
     let certificates = sections::<CertificateDer<'_>>(&text)?;
+    let certified = certified_keys(&certificates, &keys);
     let keys = keys.iter().map(|der| public_key(der));
-    Ok(keys.chain(certified_keys(&certificates)).collect())
+    Ok(keys.chain(certified).collect())
 }
 
-/// Returns the keys of `certificates`, except for those of the authorities in a chain.
-fn certified_keys(certificates: &[CertificateDer<'_>]) -> Vec<Result<VerifyingKey, Error>> {
-    // Unlike `EndEntityCert`, this accepts certificates of version 1, which Keycloak publishes.
-    let parsed = certificates.iter().map(webpki::anchor_from_trusted_cert);
-    let parsed: Vec<_> = parsed.collect();
-    // Safety: an authority vouches for the issuer's key, but must not be able to sign tokens.
-    // `webpki` does not expose the issuer of version 1, so search for the encoded name.
-    let is_authority = |subject: &[u8]| {
-        let name = der::sequence(subject);
-        let mut others = certificates.iter().zip(&parsed);
-        others.any(|(der, other)| {
-            !other.as_ref().is_ok_and(|other| *other.subject == *subject)
-                && der.windows(name.len()).any(|part| part == name)
-        })
+/// Returns the keys of `certificates` that are not among the `bare` keys of the same file.
+///
+/// Safety: an authority vouches for the issuer's key, but must not be able to sign tokens. However,
+/// OpenSSL and Auth0 also mark self-signed certificates as authorities, so that mark excludes a key
+/// only if the file has another kind of key.
+fn certified_keys(
+    certificates: &[CertificateDer<'_>],
+    bare: &[SubjectPublicKeyInfoDer<'_>],
+) -> Vec<Result<VerifyingKey, Error>> {
+    let purposes = Vec::from_iter(certificates.iter().map(|der| KeyPurpose::parse(der)));
+    let is_authority = |it: &Option<KeyPurpose<'_>>| it.as_ref().is_some_and(|it| it.is_authority);
+    let has_only_authorities = bare.is_empty() && purposes.iter().all(is_authority);
+    let has_issued = |name: &[u8]| {
+        let mut all = purposes.iter().flatten();
+        all.any(|other| other.issuer == name && other.subject != name)
     };
-    let keys = parsed.iter().filter_map(|certificate| match certificate {
-        Ok(it) if !it.subject.is_empty() && is_authority(&it.subject) => None,
-        Ok(it) => Some(public_key(&webpki::spki_for_anchor(it))),
-        Err(_) => Some(Err(invalid_key("the certificate is damaged"))),
+    let keys = certificates.iter().zip(&purposes).filter_map(|(der, purpose)| {
+        // Unlike `EndEntityCert`, this accepts certificates of version 1, which Keycloak publishes.
+        let (Ok(anchor), Some(purpose)) = (webpki::anchor_from_trusted_cert(der), purpose) else {
+            return Some(Err(invalid_key("the certificate is damaged")));
+        };
+        let key = webpki::spki_for_anchor(&anchor);
+        if bare.contains(&key) || has_issued(purpose.subject) {
+            return None;
+        }
+        Some(if !purpose.may_sign {
+            Err(invalid_key("the certificate's key usage does not allow signatures"))
+        } else if purpose.is_authority && !has_only_authorities {
+            Err(invalid_key(
+                "the certificate belongs to an authority; if its key signs tokens, replace it with \
+                 the output of `openssl x509 -pubkey -noout`",
+            ))
+        } else {
+            public_key(&key)
+        })
     });
     keys.collect()
 }

@@ -107,11 +107,36 @@ fn a_file_yields_all_usable_public_keys() {
 }
 
 #[test]
+fn authorities_and_encryption_keys_are_not_trusted() {
+    for names in [
+        "certificate_leaf_p256 certificate_intermediate",
+        // The chain lacks its intermediate certificate.
+        "certificate_leaf_p256 certificate_ca",
+        // The subject has the name of its authority.
+        "certificate_ca certificate_namesake_p256",
+        "p256 certificate_ca",
+    ] {
+        assert_eq!(loaded(&file(names)), Ok(file("p256")), "{names}");
+    }
+    assert_eq!(loaded(&file("certificate_encryption rsa")), Ok(file("rsa")));
+    for names in [
+        "certificate_intermediate",
+        "certificate_encryption",
+        "certificate_encryption certificate_ca",
+    ] {
+        let error = loaded(&file(names)).unwrap_err().to_string();
+        assert!(error.contains("key usage"), "{names}: {error}");
+    }
+}
+
+#[test]
 fn a_key_in_a_comment_is_not_trusted() {
-    for separator in ["\n# ", r"\n"] {
-        let revoked = file("p256").replace('\n', separator);
-        let text = format!("# {revoked}\n{}", file("ed25519"));
-        assert_eq!(loaded(&text), Ok(file("ed25519")));
+    for mark in ["# ", ";", "// "] {
+        for separator in [format!("\n{mark}").as_str(), r"\n", "\n"] {
+            let revoked = file("p256").replace('\n', separator);
+            let text = format!("{mark}{revoked}\n{}", file("ed25519"));
+            assert_eq!(loaded(&text), Ok(file("ed25519")), "{text}");
+        }
     }
 }
 
@@ -124,6 +149,7 @@ fn a_key_set_retains_ids_and_omits_unusable_keys() {
         ("use", json!("enc"), "intended for signatures"),
         ("use", json!("x509-svid"), "intended for signatures"),
         ("key_ops", json!(["encrypt"]), "intended for signatures"),
+        ("key_ops", json!("encrypt"), "intended for signatures"),
         ("alg", json!("PS256"), "`alg` must be"),
         ("alg", json!("HS256"), "`alg` must be"),
         ("kty", json!("oct"), "`kty` and `crv`"),
