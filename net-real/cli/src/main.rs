@@ -3,6 +3,7 @@
 mod args;
 mod dashboard;
 mod data;
+mod derive;
 mod group;
 mod help;
 mod id;
@@ -11,7 +12,9 @@ mod log;
 mod node;
 mod observer;
 mod secret;
+mod settings;
 mod ticket;
+mod usage;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -20,6 +23,7 @@ use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
+use crate::data::output::note;
 use crate::data::write::{append, put, remove, revoke};
 
 fn main() -> ExitCode {
@@ -82,6 +86,7 @@ fn main() -> ExitCode {
         Command::Inspect(arguments) => {
             exit_code_of_check(runtime.block_on(inspect::run(arguments)))
         }
+        Command::Derive { setting } => exit_code(derive::run(setting)),
         Command::Secret(_) => exit_code(secret::run()),
         Command::Ticket(arguments) => exit_code_of_check(ticket::run(arguments)),
         Command::Options => exit_code(print(&help::shared_options())),
@@ -185,7 +190,7 @@ fn print(text: &str) -> Result<(), Failure> {
 }
 
 fn fail(failure: &Failure, code: u8) -> ExitCode {
-    eprintln!("error: {failure}");
+    note(format_args!("error: {failure}"));
     ExitCode::from(code)
 }
 
@@ -196,6 +201,8 @@ fn start_logging(verbosity: Verbosity) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
+        // The report of a failed write would panic in `smalti watch -v 2>&1 | head`.
+        .log_internal_errors(false)
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .init();
 }

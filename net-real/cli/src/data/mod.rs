@@ -5,7 +5,7 @@ pub(crate) mod element;
 pub(crate) mod json;
 pub(crate) mod log;
 mod operand;
-mod output;
+pub(crate) mod output;
 pub(crate) mod source;
 mod tap;
 mod untyped;

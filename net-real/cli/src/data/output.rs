@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use crate::Failure;
 
 /// Prints a line to standard error. `eprintln!` would panic in `smalti tap 2>&1 | head`.
-pub(super) fn note(line: impl std::fmt::Display) {
+pub(crate) fn note(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 

@@ -9,6 +9,8 @@ use smalti::GroupId;
 use smalti::primitives::{DisplayText, Name};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::data::output::note;
+
 /// The maximum length of a line in bytes.
 const LINE_LEN_MAX: u64 = 16 << 20;
 
@@ -63,7 +65,7 @@ impl ArchiveReader {
                 Marker::Groups(groups) => self.groups.get_or_insert_default().extend(groups),
                 Marker::End { missing } => {
                     for group in missing {
-                        eprintln!("warning: the backup lacks {group}");
+                        note(format_args!("warning: the backup lacks {group}"));
                     }
                 }
             }

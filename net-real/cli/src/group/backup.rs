@@ -19,6 +19,7 @@ use super::selector::{Selector, argument};
 use super::target::Target;
 use super::{OPERATION_TIMEOUT, POLL_INTERVAL, UNCHECKED_TICKETS, print_line};
 use crate::Failure;
+use crate::data::output::note;
 use crate::observer::{Claim, Observer};
 
 /// The options of a backup or a restore.
@@ -52,7 +53,7 @@ impl BackupOptions<'_> {
     /// Prints a line without mixing it into a backup on standard output.
     fn print_line(&self, line: &str) -> Result<(), Failure> {
         if self.is_piped() {
-            eprintln!("{line}");
+            note(line);
             return Ok(());
         }
         print_line(line)
@@ -295,10 +296,10 @@ async fn write_all(
                 None if is_archive => break contents.missing.push(error),
                 None => return Err(Failure::Impossible(error)),
             }
-            eprintln!(
+            note(format_args!(
                 "warning: {error}; starting again at peer {}",
                 source.peer.short()
-            );
+            ));
         }
     }
     if is_archive {

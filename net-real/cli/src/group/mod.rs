@@ -31,6 +31,7 @@ use self::plan::Plan;
 pub(crate) use self::selector::{GroupKind, Selector, argument, search};
 use self::target::Target;
 use crate::args::OperatorArguments;
+use crate::data::output::note;
 use crate::observer::{Observer, observe};
 use crate::{Failure, print};
 
@@ -89,7 +90,7 @@ pub(crate) async fn run(arguments: OperatorArguments, action: Action) -> Result<
         }
         let target = Target::find(observer, &group, &credentials).await?;
         if target.has_unchecked_tickets {
-            eprintln!("warning: {UNCHECKED_TICKETS}");
+            note(format_args!("warning: {UNCHECKED_TICKETS}"));
         }
         let report = target.observe(observer).await;
         if only_displays {
@@ -138,7 +139,7 @@ async fn skip(observer: &Observer, target: &Target, plan: &Plan) -> Result<bool,
         match result {
             Ok(()) => print_line(&format!("{} will skip the entry; restart it", peer.short()))?,
             Err(error) => {
-                eprintln!("error: {error}");
+                note(format_args!("error: {error}"));
                 is_done = false;
             }
         }
@@ -210,10 +211,10 @@ async fn execute(observer: &mut Observer, target: &Target, plan: &Plan) -> Resul
         peers = plan.recipients(&report);
     }
     let seconds = OPERATION_TIMEOUT.as_secs();
-    eprintln!(
+    note(format_args!(
         "error: the operation did not complete within {seconds} s; run `smalti inspect` for the \
          group's status"
-    );
+    ));
     Ok(false)
 }
 

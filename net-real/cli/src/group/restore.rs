@@ -23,6 +23,7 @@ use super::selector::{argument, is_shell_word};
 use super::target::Target;
 use super::{confirm, print_line};
 use crate::Failure;
+use crate::data::output::note;
 use crate::inspect::table::human_duration;
 use crate::observer::{Claim, Observer};
 
@@ -109,12 +110,12 @@ pub(super) async fn restore(
         schedule.planned.push(planned.map_err(failed)?);
     }
     for SavedGroup { info, .. } in &schedule.unopened {
-        eprintln!(
+        note(format_args!(
             "error: group {} was not restored, because no reachable peer had opened it; once an \
              application has, repeat the command with `{}` instead of `--all`",
             info.name(),
             argument(info.group(), info.name(), options.credentials)
-        );
+        ));
     }
     Ok(schedule.unopened.is_empty())
 }
@@ -173,7 +174,10 @@ async fn list_backups(
         let backup = Backup::open(&mut *file).await?;
         let info = backup.info().clone();
         if !info.events().is_empty() {
-            eprintln!("verifying the backup of group {}", info.name());
+            note(format_args!(
+                "verifying the backup of group {}",
+                info.name()
+            ));
         }
         match backup.verify().await {
             Ok(()) => backups.push(SavedGroup { position, info }),

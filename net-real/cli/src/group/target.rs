@@ -13,6 +13,7 @@ use smalti::{GroupId, PeerId};
 use super::credentials::{Credentials, explain};
 use super::selector::Selector;
 use crate::Failure;
+use crate::data::output::note;
 use crate::observer::{Claim, Observer, Report};
 
 /// The time within which a peer must prove its membership. Each side waits up to 5 s for the
@@ -83,7 +84,7 @@ impl Target {
             )));
         };
         for failure in failures {
-            eprintln!("warning: ignoring the report of {failure}");
+            note(format_args!("warning: ignoring the report of {failure}"));
         }
         Ok(target)
     }

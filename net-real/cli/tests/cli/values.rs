@@ -13,7 +13,7 @@ use smalti::streams::{Retention, Start};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::authorization::node;
-use crate::command::bounded;
+use crate::command::{bounded, smalti};
 use crate::data::{command, fails, output};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -126,4 +126,15 @@ async fn an_idle_command_ends_when_its_output_pipe_closes() {
     })
     .await;
     node.shutdown().await;
+}
+
+#[test]
+fn a_closed_error_pipe_does_not_change_the_exit_code() {
+    // The first command prints an error, and the second logs a warning about its short key.
+    for (arguments, code) in [(["ticket", "show", "x"], 1), (["id", "--node-key", "x"], 0)] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let output = smalti(&arguments).stderr(writer).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}");
+    }
 }
