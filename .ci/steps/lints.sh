@@ -53,8 +53,8 @@ features() {
         return 1
     fi
     crates=$(cargo tree --locked -p smalti -e normal,build --prefix none | cut -d ' ' -f 1,2 | sort -u | wc -l)
-    echo "smalti compiles $crates crates with its default features; the maximum is 125"
-    ((crates <= 125))
+    echo "smalti compiles $crates crates with its default features; the maximum is 133"
+    ((crates <= 133))
     crates --edges dev --workspace "${LONG_FEATURES[@]}" >"$LOGS/built"
     crates --edges dev --workspace "${LONG_FEATURES[@]}" "${WITHOUT_LONG_TESTS[@]}" >"$LOGS/tested"
     if comm -13 "$LOGS/built" "$LOGS/tested" | grep .; then

@@ -578,7 +578,7 @@ impl SigningKey {
         }
         if let Ok(pair) = RsaKeyPair::from_pkcs8(pkcs8) {
             // `ring` rounds the size up, so it accepts some keys that no validator would.
-            pem::public_key(pair.public().as_ref()).ok()?;
+            der::public_key(pair.public().as_ref()).ok()?;
             // It detects damaged private exponents only when it signs.
             rsa::sign(&pair, &[])?;
             return Some(Self::new(Secret::Rsa(Arc::new((pair, pkcs8.to_vec())))));
@@ -650,7 +650,7 @@ impl SigningKey {
         let der = match &self.secret {
             Secret::Hmac(..) => return None,
             Secret::Ecdsa(_, key) => key.1.clone(),
-            Secret::EdDsa(key) => der::ed25519_pkcs8(key.as_bytes()),
+            Secret::EdDsa(key) => der::ed25519_pkcs8(key.as_bytes())?,
             Secret::Rsa(key) => key.1.clone(),
         };
         Some(pem::encode("PRIVATE KEY", &der))
@@ -702,7 +702,7 @@ impl SigningKey {
             Secret::Ecdsa(curve, key) => VerifyingKey::ecdsa(curve, key.0.public_key().as_ref())
                 .expect("the public key is a point on the curve"),
             Secret::EdDsa(key) => VerifyingKey::ed_dsa(key.peer_id()),
-            Secret::Rsa(key) => pem::public_key(key.0.public().as_ref())
+            Secret::Rsa(key) => der::public_key(key.0.public().as_ref())
                 .expect("the public key was checked when the key was loaded"),
         };
         match &self.id {

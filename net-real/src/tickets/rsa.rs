@@ -6,7 +6,7 @@ use ring::signature::{
 };
 use smalti_base::Error;
 
-use super::formats::der::RsaNumbers;
+use super::formats::der;
 use super::keys::invalid_key;
 
 pub(super) struct PublicKey(RsaPublicKeyComponents<Vec<u8>>);
@@ -41,11 +41,7 @@ impl PublicKey {
 
     /// Encodes the key in PKCS #1.
     pub(super) fn to_der(&self) -> Vec<u8> {
-        let numbers = RsaNumbers {
-            modulus: &self.0.n,
-            exponent: &self.0.e,
-        };
-        numbers.to_der()
+        der::rsa_pkcs1(&self.0.n, &self.0.e).expect("the numbers have at most 8192 bits")
     }
 }
 

@@ -55,8 +55,7 @@ impl Journal {
         // Three nodes that have met have three seats. A side removes the unreachable one only if it
         // has the other two.
         let has_met = |process: &&ProcessRecord| {
-            process.started.plus(DISCOVERY) <= hiding.period.from
-                && nearby.from < process.stopped
+            process.started.plus(DISCOVERY) <= hiding.period.from && nearby.from < process.stopped
         };
         let has_three_seats = self.processes.iter().filter(has_met).count() >= 3;
         self.setup.uses_seats() && ended.len() > usize::from(has_three_seats)

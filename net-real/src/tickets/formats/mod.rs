@@ -4,6 +4,7 @@
 //! key even where a public one is expected. The errors of the PEM parser quote the input, so they
 //! are replaced.
 
+mod certificates;
 pub(super) mod der;
 mod jwks;
 pub(super) mod pem;

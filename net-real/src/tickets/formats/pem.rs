@@ -3,12 +3,11 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, alg_id};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use smalti_base::Error;
-use smalti_base::id::PeerId;
 
-use super::der::{self, KeyInfo, KeyPurpose, RsaNumbers};
-use super::{PRIVATE_KEY, normalize};
+use super::der::{SignerType, public_key};
+use super::{PRIVATE_KEY, certificates, normalize};
 use crate::tickets::keys::{SigningKey, VerifyingKey, invalid_key};
 
 /// The dashes on each side of a `BEGIN` or `END` marker.
@@ -29,6 +28,7 @@ pub(in crate::tickets) fn private_key(text: &str) -> Result<SigningKey, Error> {
         let reason = "the private key is encrypted; decrypt it with `openssl pkey -in FILE`";
         return Err(invalid_key(reason));
     }
+    let load = |kind: SignerType, key: &[u8]| SigningKey::from_pkcs8(&kind.to_pkcs8(key)?);
     let key = match &sections::<PrivateKeyDer<'_>>(&text)?[..] {
         [] => {
             return Err(invalid_key(
@@ -36,12 +36,10 @@ pub(in crate::tickets) fn private_key(text: &str) -> Result<SigningKey, Error> {
                  or BEGIN RSA PRIVATE KEY",
             ));
         }
-        [PrivateKeyDer::Pkcs1(key)] => {
-            SigningKey::from_pkcs8(&der::pkcs8(&alg_id::RSA_ENCRYPTION, key.secret_pkcs1_der()))
-        }
-        [PrivateKeyDer::Sec1(key)] => [alg_id::ECDSA_P256, alg_id::ECDSA_P384]
-            .iter()
-            .find_map(|curve| SigningKey::from_pkcs8(&der::pkcs8(curve, key.secret_sec1_der()))),
+        [PrivateKeyDer::Pkcs1(key)] => load(SignerType::Rsa, key.secret_pkcs1_der()),
+        [PrivateKeyDer::Sec1(key)] => [SignerType::P256, SignerType::P384]
+            .into_iter()
+            .find_map(|curve| load(curve, key.secret_sec1_der())),
         [key] => SigningKey::from_pkcs8(key.secret_der()),
         several => {
             let count = several.len();
@@ -73,73 +71,9 @@ pub(super) fn public_keys(text: &str) -> Result<Vec<Result<VerifyingKey, Error>>
     }
     let keys = sections::<SubjectPublicKeyInfoDer<'_>>(&text)?;
     let certificates = sections::<CertificateDer<'_>>(&text)?;
-    let certified = certified_keys(&certificates, &keys);
+    let certified = certificates::keys(&certificates, &keys);
     let keys = keys.iter().map(|der| public_key(der));
     Ok(keys.chain(certified).collect())
-}
-
-/// Returns the keys of `certificates` that are not among the `bare` keys of the same file.
-///
-/// Safety: an authority vouches for the issuer's key, but must not be able to sign tokens. However,
-/// OpenSSL and Auth0 also mark self-signed certificates as authorities, so that mark excludes a key
-/// only if the file has another kind of key.
-fn certified_keys(
-    certificates: &[CertificateDer<'_>],
-    bare: &[SubjectPublicKeyInfoDer<'_>],
-) -> Vec<Result<VerifyingKey, Error>> {
-    let purposes = Vec::from_iter(certificates.iter().map(|der| KeyPurpose::parse(der)));
-    let is_authority = |it: &Option<KeyPurpose<'_>>| it.as_ref().is_some_and(|it| it.is_authority);
-    let has_only_authorities = bare.is_empty() && purposes.iter().all(is_authority);
-    let has_issued = |name: &[u8]| {
-        let mut all = purposes.iter().flatten();
-        all.any(|other| other.issuer == name && other.subject != name)
-    };
-    let keys = certificates.iter().zip(&purposes).filter_map(|(der, purpose)| {
-        // Unlike `EndEntityCert`, this accepts certificates of version 1, which Keycloak publishes.
-        let (Ok(anchor), Some(purpose)) = (webpki::anchor_from_trusted_cert(der), purpose) else {
-            return Some(Err(invalid_key("the certificate is damaged")));
-        };
-        let key = webpki::spki_for_anchor(&anchor);
-        if bare.contains(&key) || has_issued(purpose.subject) {
-            return None;
-        }
-        Some(if !purpose.may_sign {
-            Err(invalid_key("the certificate's key usage does not allow signatures"))
-        } else if purpose.is_authority && !has_only_authorities {
-            Err(invalid_key(
-                "the certificate belongs to an authority; if its key signs tokens, replace it with \
-                 the output of `openssl x509 -pubkey -noout`",
-            ))
-        } else {
-            public_key(&key)
-        })
-    });
-    keys.collect()
-}
-
-/// Parses a `SubjectPublicKeyInfo`, or an RSA key in PKCS #1.
-pub(in crate::tickets) fn public_key(der: &[u8]) -> Result<VerifyingKey, Error> {
-    let damaged = || invalid_key("the public key is damaged");
-    let rsa = |der| {
-        let numbers = RsaNumbers::parse(der).ok_or_else(damaged)?;
-        VerifyingKey::rs256(numbers.modulus, numbers.exponent)
-    };
-    let Some(KeyInfo { algorithm, key }) = KeyInfo::parse(der) else {
-        return rsa(der);
-    };
-    if algorithm == &*alg_id::RSA_ENCRYPTION {
-        rsa(key)
-    } else if algorithm == &*alg_id::ECDSA_P256 {
-        VerifyingKey::es256(key)
-    } else if algorithm == &*alg_id::ECDSA_P384 {
-        VerifyingKey::es384(key)
-    } else if algorithm == &*alg_id::ED25519 {
-        let key = key.try_into().map_err(|_| damaged())?;
-        Ok(VerifyingKey::ed_dsa(PeerId::from_bytes(key)))
-    } else {
-        let reason = "expected a P-256, P-384, Ed25519 or RSA public key";
-        Err(invalid_key(reason))
-    }
 }
 
 /// Decodes all sections of the type `T`.

@@ -7,7 +7,7 @@ use smalti_core::discovery::{PeerAddr, PeerEntry};
 use smalti_core::tickets::Ticket;
 
 use super::*;
-use crate::tickets::formats::pem;
+use crate::tickets::formats::der;
 use crate::tickets::{Algorithm, JwtTicketBuilder, SigningKey};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -427,7 +427,7 @@ fn public_keys_round_trip_and_truncated_keys_are_rejected() {
         let key = VerifyingKey::from_pem(&vector(name)).unwrap();
         assert_eq!(key.to_pem(), Some(vector(name)));
         let der = key.der.unwrap();
-        assert!((0..der.len()).all(|len| pem::public_key(&der[..len]).is_err()));
+        assert!((0..der.len()).all(|len| der::public_key(&der[..len]).is_err()));
     }
 }
 
