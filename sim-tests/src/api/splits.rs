@@ -43,8 +43,8 @@ impl Journal {
         self.setup.uses_seats() && processes.any(is_new)
     }
 
-    /// Returns whether shutdowns can end all seats on one side of `hiding`. A crashed node ends only
-    /// by a restart, which [`prevents_meeting`](Self::prevents_meeting) covers.
+    /// Returns whether shutdowns can end all seats on one side of `hiding`. A crashed node ends
+    /// only by a restart, which [`prevents_meeting`](Self::prevents_meeting) covers.
     fn may_end_seats(&self, hiding: &FaultRecord) -> bool {
         let nearby = surroundings(hiding);
         let shutdowns = self.faults.iter().filter(|fault| {
