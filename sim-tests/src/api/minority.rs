@@ -60,6 +60,12 @@ impl Journal {
                 && self.process(it.process).node != fault.node
                 && self.may_end_in(it, throughout)
         });
+        // A leave removes a vote before it returns, even if it then fails.
+        let leaves_elsewhere = self.calls.iter().any(|it| {
+            it.method == Method::Leave
+                && self.process(it.process).node != fault.node
+                && it.period.overlaps(before.until(before))
+        });
         let is_slowed = self.setup.nodes.iter().any(|it| {
             matches!(
                 it,
@@ -73,6 +79,7 @@ impl Journal {
             && healthy.iter().filter(|it| **it != fault.node).count() >= 2
             && self.writer_nodes(before.until(before)).len() >= 3
             && !ends_elsewhere
+            && !leaves_elsewhere
             && !is_slowed
             && self.excuse_loss(period).is_none()
             && (self.excuse_wrong_type(Declaration::WrongKeyType, period)).is_none()
