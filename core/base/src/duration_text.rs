@@ -46,7 +46,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duratio
     Ok(DurationText::deserialize(deserializer)?.0)
 }
 
-/// The same functions for an optional duration.
+/// Serializes an optional duration as text.
 pub mod option {
     use super::{Deserialize, Deserializer, Duration, DurationText, Serialize, Serializer};
 

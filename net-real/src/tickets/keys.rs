@@ -345,8 +345,8 @@ impl VerifyingKey {
     /// - A JSON Web Key Set (RFC 7517), or one of its keys. Each key retains its id (`kid`).
     /// - PEM with any number of `PUBLIC KEY`, `RSA PUBLIC KEY` and `CERTIFICATE` sections. A
     ///   certificate only supplies its key: its signature and its validity period are not checked.
-    ///   It is omitted if it has issued another certificate of the file, or if it is marked as an
-    ///   authority and the file has another kind of key.
+    ///   A certificate is omitted if it has issued another one in the file, or if it is marked as
+    ///   an authority and the file has another kind of key.
     ///
     /// A key's type determines its algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
     /// Ed25519, and RS256 for RSA. Keys for encryption are omitted, and other unusable keys are
@@ -579,7 +579,7 @@ impl SigningKey {
         if let Ok(pair) = RsaKeyPair::from_pkcs8(pkcs8) {
             // `ring` rounds the size up, so it accepts some keys that no validator would.
             der::public_key(pair.public().as_ref()).ok()?;
-            // It detects damaged private exponents only when it signs.
+            // `ring` detects damaged private exponents only when it signs.
             rsa::sign(&pair, &[])?;
             return Some(Self::new(Secret::Rsa(Arc::new((pair, pkcs8.to_vec())))));
         }

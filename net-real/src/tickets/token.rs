@@ -295,7 +295,7 @@ impl Token {
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // With its signature, the token could be used by whoever reads the log.
+        // The signature is omitted, because any reader of the log could otherwise use the token.
         f.debug_struct("Token")
             .field("header", &self.header)
             .field("claims", &self.claims)

@@ -78,7 +78,7 @@ pub(super) fn public_keys(text: &str) -> Result<Vec<Result<VerifyingKey, Error>>
 
 /// Decodes all sections of the type `T`.
 fn sections<T: PemObject>(text: &str) -> Result<Vec<T>, Error> {
-    // The parser requires each marker on a line of its own, and ignores other whitespace. Some JSON
+    // The parser requires each marker on a separate line, and ignores other whitespace. Some JSON
     // encoders escape the slashes of base64.
     let parts = text.split(DASHES).map(|part| {
         if part.starts_with("BEGIN ") || part.starts_with("END ") {

@@ -246,7 +246,7 @@ fn each_tcb_status_requires_its_options_and_ends_with_its_grace_period() {
                 .or_to_be_configured(),
         ),
     ];
-    // The verdict, the status at the launch, and the policies that accept them.
+    // The current status, the status at the launch, and the policies that accept them.
     let cases = [
         (UpToDate, UpToDate, "strict configured patient both"),
         (SWHardeningNeeded, SWHardeningNeeded, "configured both"),
