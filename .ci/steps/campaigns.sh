@@ -68,42 +68,88 @@ same_trace() {
     return 1
 }
 
-# Compares the trace hashes of a few seeds of every scenario with those of another commit. A move or
-# a rename must not change any hash. The other commit's binary is cached in target/hashes.
+# Compares the trace hashes of the named scenarios, or of all, with those of another commit. A move
+# or a rename must not change any hash. The other commit's binary and hashes are cached in
+# target/hashes. CAMPAIGN names a binary to use instead of the current build.
 hashes() {
-    local commit other scenario seed before after differences=0
-    commit=$(git rev-parse --verify "${1:?usage: .ci/run hashes REVISION}^{commit}")
+    local commit other cache scenario seed status=0
+    commit=$(git rev-parse --verify "${1:?usage: .ci/run hashes REVISION [SCENARIO...]}^{commit}")
+    shift
+    # The slowest scenarios come first, so that all cores finish at about the same time. The other
+    # `api-` scenarios only select worlds that are frequent in `api`.
+    (($# > 0)) ||
+        set -- "${LARGE_SCENARIOS[@]}" "${SCENARIOS[@]}" "${RAFT_SCENARIOS[@]}" api-creation api
     other=target/hashes/campaign-$commit
-    if [[ ! -x $other ]]; then
-        mkdir "$LOGS/source"
-        # Cargo detects changes by modification time, so the extracted files get the current time.
-        git archive "$commit" | tar -xm -C "$LOGS/source"
-        cargo build --locked --profile long -p smalti-sim-tests --bin campaign \
-            --config 'profile.long.inherits="dev"' --config profile.long.opt-level=1 \
-            --manifest-path "$LOGS/source/Cargo.toml" --target-dir target/hashes/build
-        cp target/hashes/build/long/campaign "$other"
-    fi
-    if [[ -z ${CAMPAIGN-} ]]; then
-        programs
-    fi
-    for scenario in "${SCENARIOS[@]}" "${RAFT_SCENARIOS[@]}" "${LARGE_SCENARIOS[@]}"; do
-        for seed in 0 1 2; do
-            before=$(trace_hash "$other" "$scenario" "$seed")
-            after=$(trace_hash "${CAMPAIGN:-$FAST/campaign}" "$scenario" "$seed")
-            if [[ $before == "$after" ]]; then
-                echo "$scenario, seed $seed: same ($after)"
-            else
-                echo "$scenario, seed $seed: DIFFERENT ($before before, $after now)"
-                differences=$((differences + 1))
-            fi
-            [[ " ${LARGE_SCENARIOS[*]} " != *" $scenario "* ]] || break
+    cache=target/hashes/traces-$commit
+    [[ -x $other ]] || build_campaign "$commit" "$other"
+    [[ -n ${CAMPAIGN-} ]] || programs
+    mkdir -p "$cache" "$LOGS/traces"
+    export -f record_hash
+    for scenario; do
+        for seed in $(compared_seeds "$scenario"); do
+            printf '%s\0' "$other" "$cache" "$scenario" "$seed"
+            printf '%s\0' "${CAMPAIGN:-$FAST/campaign}" "$LOGS/traces" "$scenario" "$seed"
         done
+    done | xargs -0 -n 4 -P "$(nproc)" bash -c 'record_hash "$@"' record_hash || status=1
+    for scenario; do
+        same_hashes "$scenario" "$cache" "$LOGS/traces" || status=1
     done
-    ((differences == 0))
+    return "$status"
 }
 
-trace_hash() {
-    "$1" replay "$2" --seed "$3" | sed -n 's/^trace hash: //p' | grep .
+# Builds the campaign binary of a commit, and copies it to a path.
+build_campaign() {
+    mkdir "$LOGS/source"
+    # Cargo detects changes by modification time, so the extracted files get the current time.
+    git archive "$1" | tar -xm -C "$LOGS/source"
+    cargo build --locked --profile long -p smalti-sim-tests --bin campaign \
+        --config 'profile.long.inherits="dev"' --config profile.long.opt-level=1 \
+        --manifest-path "$LOGS/source/Cargo.toml" --target-dir target/hashes/build
+    cp target/hashes/build/long/campaign "$2"
+}
+
+# Prints the seeds of a scenario that `hashes` compares.
+compared_seeds() {
+    local count=3
+    case $1 in
+        system | api-creation) count=20 ;;
+        api | api-*) count=500 ;;
+    esac
+    [[ " ${LARGE_SCENARIOS[*]} " != *" $1 "* ]] || count=1
+    seq 0 $((count - 1))
+}
+
+# Writes the trace hash of one seed to a file in a directory, unless that file exists. Each seed has
+# its own file, so a cache remains valid if the compared seeds change. A failed run leaves no file.
+record_hash() {
+    local binary=$1 file=$2/$3.$4 scenario=$3 seed=$4 output hash
+    [[ ! -s $file ]] || return 0
+    # A saved world would replace that of the seed.
+    if output=$(env -u SMALTI_WORLD "$binary" replay "$scenario" --seed "$seed" 2>&1) &&
+        hash=$(sed -n 's/^trace hash: //p' <<<"$output" | grep .); then
+        echo "$hash" >"$file"
+    else
+        echo "$binary replay $scenario --seed $seed: $(tail -n 3 <<<"${output:-no output}")" >&2
+        return 1
+    fi
+}
+
+# Compares the hashes of a scenario in two directories, and prints the result.
+same_hashes() {
+    local seed same=0 different=() failed=()
+    for seed in $(compared_seeds "$1"); do
+        if [[ ! -s $2/$1.$seed || ! -s $3/$1.$seed ]]; then
+            failed+=("$seed")
+        elif cmp -s "$2/$1.$seed" "$3/$1.$seed"; then
+            same=$((same + 1))
+        else
+            different+=("$seed")
+        fi
+    done
+    echo "$1: $same same, ${#different[@]} different, ${#failed[@]} failed"
+    ((${#different[@]} == 0)) || echo "    DIFFERENT seeds: ${different[*]}"
+    ((${#failed[@]} == 0)) || echo "    FAILED seeds: ${failed[*]}"
+    ((${#different[@]} + ${#failed[@]} == 0))
 }
 
 # Searches the campaigns for a seed that detects each deliberate bug.
