@@ -52,7 +52,8 @@
 // | `keys` | Ranges and prefixes of keys |
 // | `access` | The type-erased writes and queries that members and clients share |
 // | `client`, `raw` | The reads of clients, with and without types |
-// | `export` | Answers the queries of clients |
+// | `service`, `gateway_watches` | A member's answers to the queries and watches of clients |
+// | `collection_kind` | Identifies the kind of a collection whose types are unknown |
 // | `update` | Combines the updates of one key |
 // | `lease_expiry` | Expires the sessions of leases |
 // | `roles` | Macros that generate the methods of all kinds |
@@ -63,10 +64,11 @@ mod access;
 mod builder;
 mod cells;
 mod client;
+pub(crate) mod collection_kind;
 mod config;
 pub(crate) mod declare;
 mod error;
-pub(crate) mod export;
+mod gateway_watches;
 mod handle;
 mod keys;
 pub(crate) mod kinds;
@@ -78,6 +80,7 @@ mod opened;
 mod queue;
 pub(crate) mod raw;
 mod roles;
+mod service;
 mod set;
 mod shared_snapshot;
 mod update;
@@ -90,10 +93,10 @@ pub(crate) use access::{CollectionAccess, QueryReplies};
 pub use builder::{CollectionBuilder, Replicated};
 pub use cells::{CellClient, CellReader, CellWriter, OnceClient, OnceReader, OnceWriter};
 pub use client::CollectionClient;
+pub(crate) use collection_kind::CollectionKind;
 pub use config::CollectionConfig;
 pub(crate) use config::LOG_KIND;
 pub use error::WriteError;
-pub(crate) use export::CollectionKind;
 pub use handle::{Reader, Writer};
 pub(crate) use keys::erased;
 pub use keys::{KeyBounds, Prefix};

@@ -13,12 +13,13 @@ use smalti_collections::{Collection, CollectionMachine, Contents, KeyRange};
 use smalti_consensus::ids::Version;
 
 use super::access::CollectionAccess;
+use super::collection_kind::CollectionKind;
 use super::config::CollectionConfig;
 use super::error::incompatible_key;
-use super::export::{CollectionKind, CollectionService};
 use super::lease_expiry;
 use super::member::{CollectionMember, MemberShared};
 use super::name::CollectionName;
+use super::service::CollectionService;
 use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;

@@ -15,9 +15,9 @@ use smalti_consensus::ids::Version;
 
 use super::Batch;
 use super::access::CollectionAccess;
+use super::collection_kind::CollectionKind;
 use super::config::CollectionConfig;
 use super::error::WriteError;
-use super::export::CollectionKind;
 use super::watch::Watch;
 use crate::groups::{CommandError, Executed, Gateway, GroupAccess, Queried, QueryError, ReadMode};
 

@@ -6,7 +6,7 @@ pub use smalti_collections::remote::{EncodedRange, RowQuery};
 pub use smalti_collections::{ChangeKind, Row};
 
 use crate::admin::GroupReport;
-pub use crate::collections::export::CollectionKind;
+pub use crate::collections::collection_kind::CollectionKind;
 pub use crate::collections::raw::RawClient;
 use crate::collections::{CollectionConfig, LOG_KIND};
 use crate::groups::{Consistency, Gateway, GroupCredentials, GroupKey};
