@@ -8,9 +8,9 @@ use smalti_base::time::Instant;
 
 use super::downloads::LeaderLog;
 use super::proposals::Proposal;
-use super::{Exit, GroupMember, repair, scope};
+use super::{Exit, GroupMember, download_scope, repair, scope};
 use crate::context::Context;
-use crate::driver::StopReason;
+use crate::driver::{Event, StopReason};
 use crate::entries::{Batch, INITIAL_RELEASE, Payload, SessionOwner};
 use crate::generations::{GenerationConfirmation, RecoveryState, ReleaseNeeded, on_seal_reported};
 use crate::ids::{Generation, Index, Member, Position};
@@ -20,8 +20,9 @@ use crate::messages::{
 use crate::node::{HelloOutcome, LocalNode, ReadOrigin, storable_count};
 use crate::raft::InputKind;
 use crate::raft::ReadIndexOrigin;
+use crate::replica::{FinishedWork, StateOutcome};
 use crate::snapshots::{EncodedPart, EventFetch, Gap, download_buffer_len, fetch};
-use crate::storage::{DownloadPart, StorageError};
+use crate::storage::{DownloadPart, InstallError, StorageError};
 
 impl GroupMember {
     /// Resets the recovery state if this member has had a leader since the last call.
@@ -72,7 +73,7 @@ impl GroupMember {
         self.recovery
             .handle_timeout(&mut scope!(self, now, node), abandoned_at)?;
         self.raft.advance_transfer(&mut node.ctx, now);
-        for download in self.active_downloads() {
+        for download in self.downloads.all_active(&mut self.switch) {
             download.handle_timeout(now);
         }
         self.snapshots.cache_mut().handle_timeout(now);
@@ -119,22 +120,22 @@ impl GroupMember {
         if self.downloads.catch_up().is_none() && node.events.pending_fetch().is_none() {
             self.raft.on_receiving(&mut node.ctx, now, peer);
         }
-        for download in self.active_downloads() {
+        for download in self.downloads.all_active(&mut self.switch) {
             download.receiving(now, peer);
         }
     }
 
     fn sources_changed(&mut self, now: Instant, node: &LocalNode) {
-        let sources = match self.downloads.catch_up() {
-            Some(_) => self.sources(node),
-            None if self.refreshes(&node.ctx) => self.refresh_sources(node),
-            None => return,
-        };
         self.downloads
-            .sources_changed(now, self.leader_peer(), &sources);
+            .sources_changed(now, node, &download_scope!(self));
     }
 
     // ---- The disk and jobs ----
+
+    /// Passes the free space and the turn to the downloads.
+    pub(crate) fn limit_downloads(&mut self, now: Instant, ctx: &Context) {
+        self.downloads.limit(now, ctx, &mut download_scope!(self));
+    }
 
     pub(crate) fn on_persisted(&mut self, now: Instant, ctx: &mut Context) {
         self.snapshots.persisted(ctx);
@@ -170,14 +171,72 @@ impl GroupMember {
     }
 
     pub(crate) fn on_download_written(&mut self, now: Instant, part: &DownloadPart) {
-        for download in self.active_downloads() {
+        for download in self.downloads.all_active(&mut self.switch) {
             download.part_written(now, part);
         }
     }
 
     pub(crate) fn on_download_failed(&mut self, now: Instant, error: &StorageError) {
-        for download in self.active_downloads() {
+        for download in self.downloads.all_active(&mut self.switch) {
             download.write_failed(now, error);
+        }
+    }
+
+    /// Handles the result of a job that has applied entries or restored an installed snapshot.
+    pub(crate) fn state_advanced(
+        &mut self,
+        now: Instant,
+        node: &mut LocalNode,
+        work: FinishedWork,
+    ) -> Result<(), StopReason> {
+        self.take_back_state(now, node, work)?;
+        self.observe_status(now, node);
+        Ok(())
+    }
+
+    /// Takes the state back from such a job, and reports the effects. Raft is not involved.
+    pub(super) fn take_back_state(
+        &mut self,
+        now: Instant,
+        node: &mut LocalNode,
+        FinishedWork { replica, outcome }: FinishedWork,
+    ) -> Result<(), StopReason> {
+        self.applier.replica_mut().take_back(replica);
+        match outcome {
+            StateOutcome::Applied(reports) => {
+                for applied in reports {
+                    node.gateway.applied(self.generation, &applied);
+                    node.calls
+                        .client_mut()
+                        .applied(now, self.generation, applied);
+                }
+                self.finish_applying(now, node, true)
+            }
+            StateOutcome::Restored(snapshot, Err(InstallError::Storage(error))) => {
+                self.applier
+                    .read_failed(now, &mut node.ctx, &snapshot, error);
+                if self.applier.damage().is_some() {
+                    self.snapshots.record_damage(&node.ctx);
+                }
+                Ok(())
+            }
+            StateOutcome::Restored(snapshot, result) => {
+                result?;
+                self.applier.restored(&snapshot);
+                self.snapshots
+                    .record_restored(self.applier.replica(), &snapshot);
+                self.record_events(node)?;
+                self.downloads.update_event_target(node, &self.applier);
+                node.ctx
+                    .event(Event::Restored(snapshot.manifest.position.index));
+                let sessions = self.replica().sessions();
+                node.calls
+                    .client_mut()
+                    .restored(now, self.generation, sessions);
+                node.calls.complete(&mut node.ctx);
+                Ok(())
+            }
+            _ => unreachable!("only a replacement captures, recovers or resets the state"),
         }
     }
 
@@ -571,7 +630,13 @@ impl GroupMember {
         self.report_missing_events(node);
         let commit = append.commit;
         let first_retained = append.first_retained;
-        let is_refused = self.refuse(node, &append.entries);
+        let is_refused = self.shortage.refuse(
+            node,
+            &self.raft,
+            &self.applier,
+            &self.snapshots,
+            &append.entries,
+        );
         if self.is_left_behind(&node.ctx) {
             // Entries without space count as compacted. The leader then stops sending them, and
             // this member waits for a snapshot that fits.
@@ -625,8 +690,7 @@ impl GroupMember {
                 .pending_fetch()
                 .is_some_and(EventFetch::is_stalled)
         {
-            self.downloads.take_pending();
-            self.update_event_target(node);
+            self.downloads.discard_pending(node, &self.applier);
         }
         let gap = Gap {
             generation: self.generation,

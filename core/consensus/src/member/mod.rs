@@ -19,6 +19,7 @@
 //! | Subject | Module |
 //! | --- | --- |
 //! | Catching up with entries or a snapshot | `downloads` |
+//! | Refusing entries for which the disk has no space | `space` |
 //! | Requests that wait for room in the log | `proposals` |
 //! | The times in the log, and ticks | `clock`, `time` |
 //! | The rules under which entries are applied | `rules` |
@@ -40,12 +41,12 @@ mod repair;
 mod replacement;
 mod requests;
 mod rules;
+mod space;
 mod time;
 mod turn;
 
 use std::cell::Cell;
 
-use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::Instant;
 
@@ -59,9 +60,10 @@ use self::repair::Repairs;
 pub(crate) use self::replacement::{Goal, Replacement, ReplacementEnd};
 use self::rules::RulesProposal;
 pub(crate) use self::rules::first_rules;
+use self::space::SpaceShortage;
 use crate::context::Context;
 use crate::driver::{Claim, Redundancy, Registration, Status, StopReason};
-use crate::entries::{Deletions, Entry, Payload};
+use crate::entries::{Deletions, Payload};
 use crate::generations::{
     EmptyLog, GenerationConfirmation, GenerationSwitch, MergeState, RecoveryState, StaleCopy,
     reported_voters,
@@ -69,7 +71,7 @@ use crate::generations::{
 use crate::ids::{Generation, Index, Member};
 use crate::limits::{DiskLevel, TurnRequest};
 use crate::messages::Hello;
-use crate::node::{Leadership, LeafConditions, LocalNode, RefusedEntry, is_spared};
+use crate::node::{Leadership, LeafConditions, LocalNode};
 use crate::raft::Raft;
 use crate::replica::{AppliedLog, Applier, Replica};
 use crate::snapshots::{CatchUp, SnapshotServer};
@@ -112,6 +114,24 @@ macro_rules! scope {
 }
 use scope;
 
+/// Borrows the components of a [`GroupMember`] on which its [`Downloads`] act.
+macro_rules! download_scope {
+    ($member:ident) => {
+        crate::member::downloads::DownloadScope {
+            generation: $member.generation,
+            raft: &mut $member.raft,
+            applier: &mut $member.applier,
+            snapshots: &mut $member.snapshots,
+            shortage: &mut $member.shortage,
+            merging: &mut $member.merging,
+            switch: &mut $member.switch,
+            recovery: &$member.recovery,
+            stale: &$member.stale,
+        }
+    };
+}
+use download_scope;
+
 /// The state of a node in one generation of its group.
 pub(crate) struct GroupMember {
     generation: Generation,
@@ -119,8 +139,7 @@ pub(crate) struct GroupMember {
     applier: Applier,
     snapshots: SnapshotServer,
     downloads: Downloads,
-    /// The last entry for which the disk had no space.
-    refused: Option<RefusedEntry>,
+    shortage: SpaceShortage,
     /// Whether the hellos announce that the offered snapshot does not fit.
     awaits_space: bool,
     proposals: Proposals,
@@ -159,7 +178,7 @@ impl GroupMember {
             snapshots: SnapshotServer::new(now, &node.ctx, &replica, snapshot),
             applier: Applier::new(replica, snapshot),
             downloads: Downloads::default(),
-            refused: None,
+            shortage: SpaceShortage::default(),
             awaits_space: false,
             proposals: Proposals::default(),
             clock: LogClock::new(node.options.counts_downtime),
@@ -273,32 +292,13 @@ impl GroupMember {
             || (self.oversized_state_len(ctx).is_some() && !self.is_catching_up())
     }
 
-    /// Returns the size in bytes of the member's own snapshot, if that fits only instead of its
-    /// copy, and the group accepts data without the member.
-    ///
-    /// Liveness: such a member can never compact its log. It therefore appends no further entry,
-    /// and replaces its copy like any member that was left behind.
     fn oversized_state_len(&self, ctx: &Context) -> Option<u64> {
-        self.snapshots.oversized_len(ctx).filter(|len| {
-            let room = self.snapshots.download_room(ctx, &self.raft, &self.applier);
-            room.fits_after_erasure(*len)
-                && ctx.limits.disk.level != DiskLevel::Normal
-                && !self.raft.depends_on_full_disk(ctx, DiskLevel::Low)
-        })
+        space::oversized_state_len(ctx, &self.raft, &self.applier, &self.snapshots)
     }
 
-    /// Returns whether the member lacks the space to catch up with entries, and needs a snapshot.
     fn is_left_behind(&self, ctx: &Context) -> bool {
-        is_spared(ctx, &self.raft)
-            || self.refused.is_some_and(|it| it.blocks(ctx, &self.raft))
-            || self.oversized_state_len(ctx).is_some()
-    }
-
-    /// Returns whether the member must not append `entries` for lack of space, and records why.
-    fn refuse(&mut self, node: &LocalNode, entries: &[Entry]) -> bool {
-        let refused = node.quota.first_refused(&node.ctx, &self.raft, entries);
-        self.refused = refused.or(self.refused);
-        refused.is_some() || self.oversized_state_len(&node.ctx).is_some()
+        self.shortage
+            .needs_snapshot(ctx, &self.raft, &self.applier, &self.snapshots)
     }
 
     /// Returns whether the stored log or the stored snapshot is known to be damaged.
@@ -396,6 +396,13 @@ impl GroupMember {
         }
     }
 
+    /// Sets the flag with which acknowledgements tell the leader not to rely on this member's copy.
+    fn report_missing_events(&self, node: &mut LocalNode) {
+        let ctx = &mut node.ctx;
+        let is_incomplete = !node.events.tracker().is_complete() || self.is_repairing(ctx);
+        ctx.profile.lacks_events = is_incomplete && !mutant!(ctx.config, MissingEventsNotReported);
+    }
+
     pub(crate) fn send_due_hellos(&self, now: Instant, node: &mut LocalNode) {
         node.send_due_hellos(now, |node, id, hello: &mut Hello| {
             let ctx = &node.ctx;
@@ -473,6 +480,25 @@ impl GroupMember {
 
     // ---- Timers and invariants ----
 
+    /// Reads the new times in the log.
+    pub(crate) fn observe_time(&mut self, now: Instant, node: &LocalNode) {
+        self.clock.observe(now, self.raft.log(), &self.applier);
+        if self.accepts_commands(node) {
+            self.clock.assume_leadership(now, node);
+        }
+    }
+
+    /// Returns when this member must append the next tick.
+    fn tick_due_at(&self, now: Instant, node: &LocalNode) -> Option<Instant> {
+        if !self.accepts_commands(node) {
+            return None;
+        }
+        let due_at = self
+            .clock
+            .tick_due_at(now, node, self.raft.log(), self.replica());
+        due_at.filter(|_| !self.is_full(&node.ctx))
+    }
+
     /// Returns the earliest deadline of the components, with a label.
     pub(crate) fn poll_timeout(
         &self,
@@ -495,7 +521,8 @@ impl GroupMember {
             (self.voter_wait.poll_timeout(now), "minimum of voters"),
             (self.applier.poll_timeout(), "repeated restore"),
             (self.tick_due_at(now, node), "timer of the state machine"),
-            self.downloads.poll_timeout(|| self.wants_snapshot(ctx)),
+            self.downloads
+                .poll_timeout(ctx, raft, &self.applier, &self.snapshots),
             match self.switch.download() {
                 Some(download) => (download.poll_timeout(), "generation switch"),
                 None if self.downloads.is_switching() => (None, "merging"),
@@ -511,10 +538,6 @@ impl GroupMember {
     fn sources(&self, node: &LocalNode) -> Vec<(Member, Index)> {
         node.handshakes
             .sources(&node.ctx, Some(self.generation), self.raft.leader())
-    }
-
-    fn leader_peer(&self) -> Option<PeerId> {
-        self.raft.leader().map(|leader| leader.peer)
     }
 
     /// Panics if an invariant is violated. Scans the whole log if `fully` is set.

@@ -20,19 +20,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::mutant;
-use smalti_base::time::Instant;
+use smalti_base::time::{Instant, WallTime};
 
-use super::GroupMember;
+use super::{GroupMember, rules};
 use crate::context::{Context, JobPurpose};
 use crate::driver::{Discarded, Event, ReadError, Recovery, Status, StopReason};
-use crate::entries::{Ancestor, Entry};
+use crate::entries::{Ancestor, Entry, Genesis, Retention};
 use crate::events::SyncPoint;
-use crate::generations::{DownloadedSwitch, GenerationConfirmation, SwitchReason};
-use crate::ids::{Index, Term, Version};
+use crate::generations::{
+    DownloadedSwitch, GenerationConfirmation, RecoveryDecision, SwitchReason,
+};
+use crate::ids::{Generation, Index, Member, Position, Term, Version};
 use crate::limits::TurnRequest;
 use crate::node::LocalNode;
 use crate::raft::{Log, Raft};
-use crate::replica::{Capture, FinishedWork, RecoveryStart, Replica, StateOutcome, StateWork};
+use crate::replica::{
+    AppliedLog, Capture, FinishedWork, RecoveryStart, Replica, StateOutcome, StateWork,
+};
 use crate::snapshots::{SnapshotTurn, can_store, may_replace_snapshot, stage_snapshot};
 use crate::storage::Snapshot;
 
@@ -44,6 +48,58 @@ pub(crate) enum Goal {
     Rejoin(Arc<Snapshot>),
     /// The application's initial state.
     Reset(Vec<Bytes>),
+}
+
+impl Goal {
+    /// Returns the goal of a generation that continues from the entire log of `parent`. Its only
+    /// voter is this node, in a new incarnation.
+    pub(super) fn recovery(
+        node: &mut LocalNode,
+        parent: Generation,
+        raft: &Raft,
+        applied: AppliedLog<'_>,
+        decision: RecoveryDecision,
+    ) -> Self {
+        let ctx = &mut node.ctx;
+        let nonce = ctx.nonce();
+        let creator = Member {
+            peer: ctx.me().peer,
+            incarnation: ctx.next_incarnation(),
+        };
+        let genesis = Genesis {
+            retention: Retention::default(),
+            group: node.group,
+            nonce,
+            rules: rules::recovery_rules(ctx, applied),
+            creator,
+            parent: Some(parent),
+            // A recovered generation starts from a snapshot, which holds its epoch and age.
+            epoch: 0,
+            created_at: WallTime::default(),
+        };
+        // Safety: a deletion names only the origin, and must also end the copies of members that
+        // have missed this recovery.
+        let mut generation = genesis.generation();
+        if !mutant!(ctx.config, OriginNotInherited) {
+            generation = generation.with_origin(parent.origin());
+        }
+        Self::Recover(Box::new(RecoveryStart {
+            creator,
+            generation,
+            // Start above every known position of the ancestor, so that terms and indexes only
+            // increase.
+            position: Position {
+                term: raft.term().next(),
+                index: raft.last().index.next(),
+            },
+            ancestor: Ancestor {
+                generation: parent,
+                at: raft.last(),
+                promise_digest: decision.promise_digest,
+            },
+            by_operator: decision.by_operator,
+        }))
+    }
 }
 
 enum ReplacementStage {
@@ -90,8 +146,7 @@ pub(crate) struct Replacement {
 impl Replacement {
     pub(crate) fn new(node: &mut LocalNode, mut former: Box<GroupMember>, goal: Goal) -> Self {
         if !matches!(goal, Goal::Switch(_) | Goal::Rejoin(_)) {
-            former.downloads.take_pending();
-            former.update_event_target(node);
+            former.downloads.discard_pending(node, &former.applier);
         }
         Self {
             former,
