@@ -109,8 +109,10 @@ impl CollectionService {
         }
         loop {
             // The applied index of the status does not advance while a value is undecodable.
-            let updated =
-                Condition::counted(self.shared()?.snapshot.published(), &read.queue.status);
+            let updated = Condition::counted(
+                self.shared()?.snapshot.published(),
+                &read.inbox.queue.status,
+            );
             if let Some((reply, version)) = self.short_answer(&query)? {
                 return read.send(|| reply).await.map(|()| version);
             }

@@ -538,6 +538,7 @@ async fn reload(access: &CollectionAccess, keys: EncodedRange) -> WatchedRows {
                 access
                     .access
                     .groups
+                    .tasks()
                     .sleep(BUSY_DELAY, "reload a watch")
                     .await;
             }

@@ -78,9 +78,9 @@ pub(crate) use admin::backup::{Backup, BackupError, BackupInfo};
 pub(crate) use admin::operation::{ConsumerGroupChange, Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;
-pub(crate) use api::builder::COMMAND_TIMEOUT;
+
 pub use api::builder::GroupBuilder;
-pub(crate) use api::commands::{CommandQueue, CommandSender};
+pub(crate) use api::commands::{COMMAND_TIMEOUT, CommandSender};
 pub use api::conditions::{Committed, GroupConditions};
 pub(crate) use api::handle::ClosingGuard;
 pub use api::handle::Group;

@@ -201,7 +201,11 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
                     let tasks = &access.commands.tasks;
                     let leases = &access.commands.name;
                     warn_limited!(tasks, %leases, %error, "still waiting for a lease");
-                    access.groups.sleep(RETRY_DELAY, "retry of a lease").await;
+                    access
+                        .groups
+                        .tasks()
+                        .sleep(RETRY_DELAY, "retry of a lease")
+                        .await;
                 }
                 result => break result?,
             }

@@ -93,6 +93,7 @@ async fn copy_dead_letters(
 ) {
     // The leader waits briefly too, so that one command copies the dead letters of a burst.
     groups
+        .tasks()
         .sleep(
             if is_leader {
                 CHORE_PAUSE / 10
@@ -112,7 +113,10 @@ async fn copy_dead_letters(
         warn_limited!(tasks, log = %name, ?consumer_group, "messages became dead letters");
         if let Err(error) = run_chore(groups, log, commands, &consumer_group, chore).await {
             warn_limited!(tasks, log = %name, %error, "failed to copy a dead letter; retrying");
-            return groups.sleep(10 * CHORE_PAUSE, "chore of a log").await;
+            return groups
+                .tasks()
+                .sleep(10 * CHORE_PAUSE, "chore of a log")
+                .await;
         }
     }
 }

@@ -249,6 +249,7 @@ impl LogAccess {
         self.warn(error);
         self.access
             .groups
+            .tasks()
             .sleep(RETRY_PAUSE, "retry of a worker")
             .await;
     }

@@ -216,7 +216,7 @@ impl LogService {
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
         loop {
-            let seen = read.queue.status.borrow().applied;
+            let seen = read.inbox.queue.status.borrow().applied;
             let end = self.log.end();
             let running = admissions.borrow_and_update().clone();
             let mut result = Vec::new();
@@ -240,7 +240,7 @@ impl LogService {
             }
             crate::select! {
                 _ = admissions.changed() => {},
-                applied = Condition::when(&read.queue.status, move |it| it.applied != seen) => {
+                applied = Condition::when(&read.inbox.queue.status, move |it| it.applied != seen) => {
                     applied.map_err(|_| ServiceError::Unavailable)?;
                 },
             }
@@ -258,7 +258,7 @@ impl LogService {
             if let Err(error) = run_chore(&node, &log, &commands, &name, chore).await {
                 let log = &commands.name;
                 warn_limited!(node.tasks(), %log, %error, "failed to read the keys of messages; retrying");
-                node.sleep(CHORE_PAUSE, "chore of a log").await;
+                node.tasks().sleep(CHORE_PAUSE, "chore of a log").await;
             }
             admissions.send_modify(|all| all.retain(|other| *other != name));
         });

@@ -205,6 +205,12 @@ impl Tasks {
             .await;
     }
 
+    /// Waits for `duration`, which starts when the future is first polled.
+    pub(crate) async fn sleep(&self, duration: Duration, reason: &'static str) {
+        self.sleep_lazily(self.runtime.now() + duration, reason)
+            .await;
+    }
+
     /// Runs `future` with a timeout. If `limit` elapses first, drops the future and returns `None`.
     pub(crate) fn timeout<F: Future>(
         &self,

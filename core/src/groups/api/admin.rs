@@ -81,7 +81,7 @@ impl GroupAdmin {
     }
 
     fn send(&self, event: Event) -> Result<(), Error> {
-        if self.membership.send_event(event) {
+        if self.membership.inbox.send(event) {
             Ok(())
         } else {
             Err(OperationRefused::NotAMember.into())
@@ -215,7 +215,8 @@ impl GroupAdmin {
         let (reply, result) = oneshot::channel();
         // The sender is dropped if the group has stopped.
         self.membership
-            .send_event(Event::TransferLeadership(target, reply));
+            .inbox
+            .send(Event::TransferLeadership(target, reply));
         Ok(result.await.unwrap_or(Err(TransferError::Stopped))?)
     }
 
@@ -348,7 +349,7 @@ impl GroupAdmin {
     /// # Ok(()) }
     /// ```
     pub async fn set_retention(&self, retention: Retention) -> Result<(), CommandError<()>> {
-        let group = &self.membership;
+        let group = &self.membership.commands();
         let outcomes = group
             .send(
                 retention.command(),
@@ -440,7 +441,9 @@ impl GroupAdmin {
     /// }
     /// ```
     pub async fn delete(&self) -> Result<(), Error> {
-        self.membership.delete(self.may_write).await
+        self.membership
+            .delete(self.may_write, self.membership.command_timeout)
+            .await
     }
 }
 

@@ -18,7 +18,7 @@ use smalti_consensus::ids::Version;
 use smalti_consensus::storage::RestoreError;
 use tokio::io::AsyncWrite;
 
-use super::builder::COMMAND_TIMEOUT;
+use super::commands::COMMAND_TIMEOUT;
 use super::registry::Groups;
 use crate::groups::admin::backup::{Backup, BackupEncoder, BackupError, BackupInfo, BackupRecord};
 use crate::groups::admin::operation::OperationRefused;
@@ -259,18 +259,8 @@ impl Groups {
         group: GroupId,
         commands: smalti_consensus::entries::Commands,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
-        let (reply, outcomes) = oneshot::channel();
-        let event = Event::Execute {
-            term: None,
-            commands,
-            operation: "admin_command",
-            // Few such commands are in flight, so they are not charged to the application's budget.
-            cost: 0,
-            reply,
-            sent: self.0.tasks.runtime().now(),
-            timeout: COMMAND_TIMEOUT,
-        };
-        self.send_event(group, event).map(|_| outcomes)
+        let queue = self.members().get(&group)?.inbox.queue.clone();
+        queue.submit_for_operator(commands)
     }
 
     /// Runs `read` on the group's state, and returns the group's name with the result.

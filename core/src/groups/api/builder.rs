@@ -14,6 +14,7 @@ use smalti_consensus::config::{Config, Storage};
 use smalti_consensus::ids::Position;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
+use super::commands::COMMAND_TIMEOUT;
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
@@ -24,9 +25,6 @@ use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::groups::supervisor::Joiner;
 use crate::tickets::{TicketValidator, Validators};
-
-/// The default command timeout.
-pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A builder that configures and joins a group. Create it with [`Groups::with_key`].
 ///

@@ -5,24 +5,19 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_consensus::application::VersionLimit;
 use smalti_consensus::entries::Commands;
 use smalti_consensus::ids::Term;
-use tokio::sync::{Semaphore, mpsc};
-use tracing::Instrument;
+use tokio::sync::Semaphore;
 
 use super::backlog::CommandBacklog;
-use super::pending::{ExecuteResult, Submitted, SubmittedMany};
-use crate::groups::error::{CommandError, QueryError, Stopped};
-use crate::groups::state::codec::CommandCodec;
+use crate::groups::error::{CommandError, Stopped};
 use crate::groups::status::GroupStatus;
 use crate::groups::worker::calls::Outcomes;
-use crate::groups::worker::inbox::Event;
-use crate::groups::worker::query::{Consistency, ErasedQuery, Query};
-use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::coop::Budgeted;
 use crate::runtime::oneshot;
 use crate::task::Tasks;
@@ -32,6 +27,9 @@ use crate::watch;
 /// The backpressure budget for pending commands, in permits. A command costs one permit per KiB,
 /// rounded up.
 pub(in crate::groups) const BUDGET: usize = 65_536;
+
+/// The default command timeout.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The guarantee for commands that have to wait for the budget.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -65,26 +63,110 @@ impl SendOptions {
     }
 }
 
-/// The handles' side of the queue of a worker.
-#[derive(Clone)]
+/// Commands that a worker receives together.
+pub(in crate::groups) struct Submission {
+    pub(in crate::groups) commands: Commands,
+    /// The name of the operation in the simulator's reports.
+    pub(in crate::groups) operation: &'static str,
+    /// The only term in which the commands may be applied.
+    pub(in crate::groups) term: Option<Term>,
+    /// The number of budget permits that the commands hold.
+    pub(in crate::groups) cost: usize,
+    pub(in crate::groups) reply: oneshot::Sender<Outcomes>,
+    pub(in crate::groups) sent: Instant,
+    /// The command timeout of the handle.
+    pub(in crate::groups) timeout: Duration,
+}
+
+/// The state that a worker shares with all senders of its commands.
 pub(crate) struct CommandQueue {
     /// The group's name in logs and metrics.
     pub(crate) name: Name,
     pub(crate) status: watch::Sender<GroupStatus>,
     pub(crate) tasks: Tasks,
-    pub(crate) command_timeout: Duration,
-    pub(in crate::groups) version_limit: Arc<Mutex<VersionLimit>>,
-    pub(in crate::groups) events: mpsc::UnboundedSender<Event>,
+    pub(in crate::groups) version_limit: Mutex<VersionLimit>,
     pub(in crate::groups) budget: Arc<Semaphore>,
-    pub(in crate::groups) backlog: Arc<CommandBacklog<Option<oneshot::ReplyReceiver<Outcomes>>>>,
     /// Whether this node knows the voters' versions, which it needs to check commands. They
     /// are unknown until the node has been online once.
-    pub(in crate::groups) knows_voters: Arc<AtomicBool>,
+    pub(in crate::groups) knows_voters: AtomicBool,
+    backlog: Arc<CommandBacklog<Option<oneshot::ReplyReceiver<Outcomes>>>>,
+    sink: Box<dyn Fn(Submission) -> bool + Send + Sync>,
 }
 
-/// A reference to a [`CommandQueue`], which may also keep a membership or a client alive.
+impl CommandQueue {
+    /// Creates a queue. `sink` passes a submission to the worker, and returns `false` if the worker
+    /// has ended.
+    pub(in crate::groups) fn new(
+        name: Name,
+        tasks: &Tasks,
+        local: PeerId,
+        sink: impl Fn(Submission) -> bool + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            name,
+            status: watch::Sender::new(GroupStatus::new()),
+            tasks: tasks.clone(),
+            version_limit: Mutex::new(VersionLimit::unknown(local)),
+            budget: Arc::new(Semaphore::new(BUDGET)),
+            knows_voters: AtomicBool::new(false),
+            backlog: CommandBacklog::new(),
+            sink: Box::new(sink),
+        })
+    }
+
+    /// Checks that all voters support a command that requires the version `required`.
+    pub(in crate::groups) fn check_version(&self, required: u32) -> Result<(), CommandError<()>> {
+        if required == 0 {
+            return Ok(());
+        }
+        CommandError::check_version(*self.version_limit.lock().ignore_poison(), required)
+    }
+
+    /// Submits the commands of an operator. Few of them are in flight, so they are not charged to
+    /// the application's budget. Returns `None` if the group has stopped.
+    pub(in crate::groups) fn submit_for_operator(
+        &self,
+        commands: Commands,
+    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
+        let options = SendOptions::new(SendMode::CancelSafe, "admin_command");
+        self.submit(commands, 0, options, COMMAND_TIMEOUT)
+    }
+
+    /// The synchronous part of [`CommandSender::send`]. It is a separate function so that it is
+    /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
+    fn submit(
+        &self,
+        commands: Commands,
+        cost: usize,
+        options: SendOptions,
+        timeout: Duration,
+    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
+        let (reply, answer) = oneshot::channel();
+        let submission = Submission {
+            commands,
+            operation: options.operation,
+            term: options.term,
+            cost,
+            reply,
+            sent: self.tasks.runtime().now() - options.spent,
+            timeout,
+        };
+        (self.sink)(submission).then_some(answer)
+    }
+
+    pub(crate) fn stop_reason(&self) -> Stopped {
+        let stopped = self.status.get().stopped;
+        stopped.unwrap_or(Stopped::ShutDown)
+    }
+}
+
+/// Submits commands with a timeout.
 #[derive(Clone)]
-pub(crate) struct CommandSender(pub(in crate::groups) Arc<dyn AsRef<CommandQueue> + Send + Sync>);
+pub(crate) struct CommandSender {
+    /// The queue itself, or a handle's share of it, which keeps the group or the client open.
+    pub(in crate::groups) queue: Arc<dyn AsRef<CommandQueue> + Send + Sync>,
+    pub(crate) command_timeout: Duration,
+}
 
 impl AsRef<Self> for CommandQueue {
     fn as_ref(&self) -> &Self {
@@ -96,67 +178,11 @@ impl Deref for CommandSender {
     type Target = CommandQueue;
 
     fn deref(&self) -> &CommandQueue {
-        (*self.0).as_ref()
+        (*self.queue).as_ref()
     }
 }
 
 impl CommandSender {
-    /// Executes a command that `C` encodes. `C` must match the group's state.
-    /// The simulator labels the command with `operation`.
-    pub(crate) async fn execute<C: CommandCodec>(
-        &self,
-        operation: &'static str,
-        command: C::Command,
-    ) -> ExecuteResult<C> {
-        self.execute_after::<C>(operation, command, Duration::ZERO)
-            .await
-    }
-
-    /// Executes a command for an operation that has already `spent` a part of the command timeout.
-    pub(crate) async fn execute_after<C: CommandCodec>(
-        &self,
-        operation: &'static str,
-        command: C::Command,
-        spent: Duration,
-    ) -> ExecuteResult<C> {
-        let span = tracing::debug_span!("execute", group = %self.name);
-        let executed = async {
-            let options = SendOptions {
-                spent,
-                ..SendOptions::new(SendMode::Ordered, operation)
-            };
-            let pending = Submitted::<C>::feed(self, command, options).await?;
-            pending.await
-        };
-        executed.instrument(span).await
-    }
-
-    /// Executes commands that `C` encodes. `C` must match the group's state.
-    pub(crate) async fn execute_many<C: CommandCodec>(
-        &self,
-        operation: &'static str,
-        commands: impl IntoIterator<Item = C::Command>,
-    ) -> Vec<ExecuteResult<C>> {
-        let span = tracing::debug_span!("execute", group = %self.name);
-        let pending = SubmittedMany::<C>::feed(self, operation, commands);
-        async { pending.await.await }.instrument(span).await
-    }
-}
-
-impl CommandQueue {
-    /// Returns the same queue for a handle with another command timeout.
-    pub(in crate::groups) fn with_timeout(&self, command_timeout: Duration) -> Arc<Self> {
-        Arc::new(Self {
-            command_timeout,
-            ..self.clone()
-        })
-    }
-
-    /// Sends an event to the worker. Returns `false` if the group has stopped.
-    pub(in crate::groups) fn send_event(&self, event: Event) -> bool {
-        self.events.send(event).is_ok()
-    }
-
     /// Waits until the voters' versions are known, or the group has stopped. Returns the time that
     /// this has taken.
     ///
@@ -187,14 +213,6 @@ impl CommandQueue {
         Ok(self.tasks.runtime().now().since(start))
     }
 
-    /// Checks that all voters support a command that requires the version `required`.
-    pub(in crate::groups) fn check_version(&self, required: u32) -> Result<(), CommandError<()>> {
-        if required == 0 {
-            return Ok(());
-        }
-        CommandError::check_version(*self.version_limit.lock().ignore_poison(), required)
-    }
-
     /// Acquires `cost` permits from the budget and submits the commands. Returns `None` if the
     /// group has stopped.
     pub(in crate::groups) async fn send(
@@ -204,6 +222,7 @@ impl CommandQueue {
         options: SendOptions,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
         let permits = u32::try_from(cost).unwrap_or(u32::MAX);
+        let timeout = self.command_timeout;
         let permit = if self.backlog.is_empty()
             && let Ok(permit) = self.budget.try_acquire_many(permits)
         {
@@ -212,11 +231,8 @@ impl CommandQueue {
             let acquire = pin!(self.budget.acquire_many(permits));
             Budgeted::new(acquire).await.ok()?
         } else {
-            let events = self.events.clone();
-            let tasks = self.tasks.clone();
-            let timeout = self.command_timeout;
-            let submit =
-                Box::new(move || Self::submit(&events, &tasks, commands, cost, options, timeout));
+            let sender = self.clone();
+            let submit = Box::new(move || sender.submit(commands, cost, options, timeout));
             let submitted = self
                 .backlog
                 .push(&self.tasks, &self.budget, permits, submit);
@@ -224,73 +240,6 @@ impl CommandQueue {
         };
         // The worker returns the permits when it answers the request.
         permit.forget();
-        Self::submit(
-            &self.events,
-            &self.tasks,
-            commands,
-            cost,
-            options,
-            self.command_timeout,
-        )
-    }
-
-    /// The synchronous part of [`send`](Self::send). It is a separate function so that it is
-    /// compiled once, whereas an `async fn` is compiled in each crate that awaits it.
-    fn submit(
-        events: &mpsc::UnboundedSender<Event>,
-        tasks: &Tasks,
-        commands: Commands,
-        cost: usize,
-        options: SendOptions,
-        timeout: Duration,
-    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
-        let (reply, answer) = oneshot::channel();
-        let event = Event::Execute {
-            commands,
-            operation: options.operation,
-            term: options.term,
-            cost,
-            reply,
-            sent: tasks.runtime().now() - options.spent,
-            timeout,
-        };
-        events.send(event).is_ok().then_some(answer)
-    }
-
-    /// Runs a query on the state of a member, and waits for its answer.
-    pub(in crate::groups) async fn query<R>(
-        &self,
-        consistency: Consistency,
-        ErasedQuery { query, answer }: ErasedQuery<R>,
-    ) -> Result<R, QueryError> {
-        let mut observed = Span::start(Activity::Query(&self.name));
-        // If the group has stopped, the query is dropped and `answer` fails.
-        self.send_event(Event::Query {
-            query,
-            consistency,
-            timeout: self.command_timeout,
-        });
-        let span = tracing::debug_span!("query", group = %self.name, ?consistency);
-        let answer = answer.instrument(span).await;
-        let result = answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.stop_reason())));
-        observed.end(match &result {
-            Ok(_) => Outcome::Ok,
-            Err(error) => Outcome::Failed(error),
-        });
-        result
-    }
-
-    /// Waits until the replica of a member has every write that was acknowledged before the call.
-    pub(in crate::groups) async fn catch_up(&self) -> Result<(), QueryError> {
-        let (reply, answer) = oneshot::channel();
-        // The caller may have dropped its future.
-        let query: Query = Box::new(move |state| drop(reply.send(state.map(drop))));
-        self.query(Consistency::Strong, ErasedQuery { query, answer })
-            .await
-    }
-
-    pub(crate) fn stop_reason(&self) -> Stopped {
-        let stopped = self.status.get().stopped;
-        stopped.unwrap_or(Stopped::ShutDown)
+        self.submit(commands, cost, options, timeout)
     }
 }

@@ -14,7 +14,7 @@ use smalti_consensus::ids::{Index, Position, Term};
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;
-use super::builder::COMMAND_TIMEOUT;
+use super::commands::COMMAND_TIMEOUT;
 use super::commands::{CommandSender, SendMode, SendOptions};
 use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
@@ -395,7 +395,12 @@ impl<M: StateMachine> Group<M> {
         consistency: Consistency,
         read: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<Queried<R>, QueryError> {
-        self.membership.query(consistency, query::erase(read)).await
+        let timeout = self.membership.command_timeout;
+        let query = query::erase(read);
+        self.membership
+            .inbox
+            .query(consistency, timeout, query)
+            .await
     }
 
     /// Returns the object that all handles of a higher layer share on this node, and creates it if
@@ -428,18 +433,21 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns a sender of commands, which counts as a handle.
     pub(crate) fn commands(&self) -> CommandSender {
-        CommandSender(self.membership.clone())
+        self.membership.commands()
     }
 
     /// Returns a sender of commands for a background task, which does not count as a handle.
     pub(crate) fn background_commands(&self) -> CommandSender {
-        CommandSender(self.membership.queue.with_timeout(COMMAND_TIMEOUT))
+        CommandSender {
+            queue: self.membership.inbox.queue.clone(),
+            command_timeout: COMMAND_TIMEOUT,
+        }
     }
 
     /// Makes this member a gateway, which answers its clients with `service`.
     pub(crate) fn serve_clients(&self, service: Arc<dyn ClientService>) {
         if let Some(joined) = self.groups().members().get_mut(&self.id()) {
-            joined.service = Some((self.membership.queue.clone(), service));
+            joined.service = Some((self.membership.inbox.clone(), service));
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
 use smalti_base::id::{GroupId, Incarnation};
+use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::application::ReplicatedState;
@@ -17,10 +18,8 @@ use smalti_consensus::group::GroupMachine;
 use smalti_consensus::ids::{LocalName, NodeName, Position};
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc};
 
-use super::backlog::CommandBacklog;
-use super::commands::{BUDGET, CommandQueue};
 use super::membership::{LocalMember, Membership};
 use super::registry::{Groups, JoinedGroup};
 use super::stored::GroupDescriptor;
@@ -34,7 +33,7 @@ use crate::groups::supervisor::{
     self, ContentType, Decision, Ending, Joiner, MemberSettings, Refusal,
 };
 use crate::groups::worker::announcement::Announcement;
-use crate::groups::worker::inbox::{Event, Mailbox, MessageBytes};
+use crate::groups::worker::inbox::{Event, Mailbox, MemberInbox, MessageBytes};
 use crate::groups::worker::storage::GroupStorage;
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, StoreCleanup, WorkerExit};
 use crate::meters::GroupMeter;
@@ -124,7 +123,7 @@ impl JoinOptions {
                 return Err(refusal.into_error(format_args!("failed to open '{name}'")));
             }
         };
-        Ok(Membership::new(&member, claim, timeout))
+        Ok(Membership::new(member, claim, timeout))
     }
 
     /// Returns the settings of a member with these options, which must have been validated.
@@ -233,11 +232,13 @@ impl JoinOptions {
         let (event_store, outputs) =
             EventStore::new(&node.tasks, group, name, event_disk, budget, report_damage);
         self.groups.set_event_store(group, event_store.clone());
+        let commands = &registration.inbox.queue;
+        *commands.version_limit.lock().ignore_poison() = machine.version_limit();
         let parts = GroupWorkerParts {
             outputs,
             group,
             tasks: node.tasks.clone(),
-            version_limit: Arc::new(Mutex::new(machine.version_limit())),
+            queue: commands.clone(),
             machine,
             events: queue,
             queued,
@@ -253,7 +254,7 @@ impl JoinOptions {
             meter: registration.meter.clone(),
             notices: broadcast::channel(BACKLOG).0,
             generation_changes: Arc::default(),
-            budget: Arc::new(Semaphore::new(BUDGET)),
+            budget: commands.budget.clone(),
             announcement,
             on_deleted,
             shutdown: self.groups.shutdown().clone(),
@@ -322,7 +323,9 @@ impl JoinOptions {
         events: mpsc::UnboundedSender<Event>,
     ) -> Registration {
         let name = self.name_of(group);
-        let status = watch::Sender::new(GroupStatus::new());
+        let node = &self.groups.0;
+        let inbox = MemberInbox::new(name.clone(), &node.tasks, node.local, events.clone());
+        let status = inbox.queue.status.clone();
         let meter = Arc::new(GroupMeter::default());
         let gate = self
             .groups
@@ -338,7 +341,7 @@ impl JoinOptions {
                 access: access.clone(),
                 gate: gate.clone(),
             },
-            events: events.clone(),
+            inbox: inbox.clone(),
             is_advertised: None,
             status: status.clone(),
             meter: meter.clone(),
@@ -364,6 +367,7 @@ impl JoinOptions {
             name,
             gate,
             events,
+            inbox,
             status,
             meter,
             storage,
@@ -466,22 +470,11 @@ impl JoinOptions {
         outputs: Arc<EventStore>,
         shared: Option<Arc<dyn Any + Send + Sync>>,
     ) -> LocalMember {
-        let queue = CommandQueue {
-            name: registration.name.clone(),
-            status: registration.status.clone(),
-            tasks: parts.tasks.clone(),
-            command_timeout: self.command_timeout,
-            version_limit: parts.version_limit.clone(),
-            events: registration.events.clone(),
-            budget: parts.budget.clone(),
-            backlog: CommandBacklog::new(),
-            knows_voters: Arc::default(),
-        };
         LocalMember {
             groups: self.groups.clone(),
             outputs,
             group: registration.group,
-            queue: Arc::new(queue),
+            inbox: registration.inbox.clone(),
             config: self.config.clone(),
             storage: registration.storage.clone(),
             notices: parts.notices.downgrade(),
@@ -619,6 +612,7 @@ struct Registration {
     /// The ticket gate, if the group requires tickets.
     gate: Option<Gate>,
     events: mpsc::UnboundedSender<Event>,
+    inbox: MemberInbox,
     status: watch::Sender<GroupStatus>,
     meter: Arc<GroupMeter>,
     storage: GroupStorage,

@@ -97,13 +97,16 @@ impl Groups {
                 .await
                 .is_some()
             {
-                self.sleep(FULL_PROBE_INTERVAL, "measure the disk").await;
+                self.0
+                    .tasks
+                    .sleep(FULL_PROBE_INTERVAL, "measure the disk")
+                    .await;
             }
         }
     }
 
     async fn verify_disk(self, store: Store) {
-        self.sleep(VERIFY_DELAY, "verify the disk").await;
+        self.0.tasks.sleep(VERIFY_DELAY, "verify the disk").await;
         while let Some(disk) = self.0.skipped.disk().await {
             evict_files(&self.0.tasks, disk).await;
             let mut is_complete = self.0.resources.verify_shared().await;
@@ -127,12 +130,7 @@ impl Groups {
                 0
             };
             let pause = Duration::from_secs(seconds.clamp(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX));
-            self.sleep(pause, "verify the disk").await;
+            self.0.tasks.sleep(pause, "verify the disk").await;
         }
-    }
-
-    pub(crate) async fn sleep(&self, duration: Duration, name: &'static str) {
-        let runtime = self.0.tasks.runtime();
-        runtime.sleep_until(runtime.now() + duration, name).await;
     }
 }

@@ -11,14 +11,14 @@ use smalti_consensus::config::{Config, Storage};
 use smalti_consensus::driver::LeaveRefusal;
 use tokio::sync::broadcast;
 
-use super::commands::CommandQueue;
+use super::commands::{CommandQueue, CommandSender};
 use super::registry::Groups;
 use super::supervision::Claim;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::error::Stopped;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::status::generation_changes::GenerationChanges;
-use crate::groups::worker::inbox::{Event, LeaveRequest};
+use crate::groups::worker::inbox::{Event, LeaveRequest, MemberInbox};
 use crate::groups::worker::storage::GroupStorage;
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
@@ -31,21 +31,32 @@ use crate::watch;
 /// When the last one is dropped, the node leaves the group, unless the group is durable, hosted or
 /// [retained](Claim::retain).
 pub(in crate::groups) struct Membership {
-    /// A copy whose queue has the command timeout of this handle.
-    member: LocalMember,
+    member: Arc<LocalMember>,
+    pub(super) command_timeout: Duration,
     pub(super) claim: Claim,
     _handle: HandleGuard,
 }
 
 impl Membership {
-    pub(super) fn new(member: &LocalMember, claim: Claim, timeout: Duration) -> Arc<Self> {
-        let mut member = member.clone();
-        member.queue = member.queue.with_timeout(timeout);
+    pub(super) fn new(
+        member: Arc<LocalMember>,
+        claim: Claim,
+        command_timeout: Duration,
+    ) -> Arc<Self> {
         Arc::new(Self {
             _handle: member.tasks.open_handle(),
             member,
+            command_timeout,
             claim,
         })
+    }
+
+    /// Returns a sender of commands, which counts as a handle.
+    pub(super) fn commands(self: &Arc<Self>) -> CommandSender {
+        CommandSender {
+            queue: self.clone(),
+            command_timeout: self.command_timeout,
+        }
     }
 }
 
@@ -58,10 +69,9 @@ impl Deref for Membership {
 }
 
 /// The handles' side of a running member.
-#[derive(Clone)]
 pub(in crate::groups) struct LocalMember {
     pub(in crate::groups) group: GroupId,
-    pub(in crate::groups) queue: Arc<CommandQueue>,
+    pub(in crate::groups) inbox: MemberInbox,
     pub(in crate::groups) config: Config,
     pub(super) storage: GroupStorage,
     pub(in crate::groups) groups: Groups,
@@ -83,13 +93,13 @@ impl Deref for LocalMember {
     type Target = CommandQueue;
 
     fn deref(&self) -> &CommandQueue {
-        &self.queue
+        &self.inbox.queue
     }
 }
 
 impl AsRef<CommandQueue> for Membership {
     fn as_ref(&self) -> &CommandQueue {
-        &self.queue
+        &self.inbox.queue
     }
 }
 
@@ -100,7 +110,7 @@ impl LocalMember {
         let pending = Claim::new(&self.groups, self.group);
         pending.close();
         // A worker that ends drops the sender.
-        self.send_event(Event::Leave(LeaveRequest {
+        self.inbox.send(Event::Leave(LeaveRequest {
             refusal: sender,
             _pending: Box::new(pending),
         }));
@@ -123,7 +133,11 @@ impl LocalMember {
     }
 
     /// See [`delete`](crate::groups::GroupAdmin::delete).
-    pub(in crate::groups) async fn delete(&self, may_write: bool) -> Result<(), Error> {
+    pub(in crate::groups) async fn delete(
+        &self,
+        may_write: bool,
+        limit: Duration,
+    ) -> Result<(), Error> {
         let denied = |cause| {
             let message = format!("failed to delete the group: {cause}");
             Err(Error::new(ErrorKind::PermissionDenied, message))
@@ -140,8 +154,7 @@ impl LocalMember {
         }
         // The worker of a stopped group ignores the request, so an old handle cannot delete a group
         // that the node has joined again.
-        self.send_event(Event::Delete(self.command_timeout));
-        let limit = self.command_timeout;
+        self.inbox.send(Event::Delete(limit));
         let ended = self.ended();
         let in_time = self.tasks.timeout(limit, "delete group", ended).await;
         in_time.ok_or_else(|| {

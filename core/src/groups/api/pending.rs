@@ -6,9 +6,11 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use smalti_base::time::Duration;
 use smalti_consensus::driver::{Outcome, Rejection};
 use smalti_consensus::entries::{COMMAND_LEN_MAX, Commands, CommandsBuilder};
 use smalti_consensus::ids::{Index, Version};
+use tracing::Instrument;
 
 use super::commands::{BUDGET, CommandQueue, CommandSender, SendMode, SendOptions};
 use crate::groups::error::CommandError;
@@ -70,6 +72,49 @@ impl<O> From<Executed<O>> for Version {
 /// The result of a command that `C` has encoded.
 pub(crate) type ExecuteResult<C> =
     Result<Executed<<C as CommandCodec>::Output>, CommandError<<C as CommandCodec>::Command>>;
+
+impl CommandSender {
+    /// Executes a command that `C` encodes. `C` must match the group's state.
+    /// The simulator labels the command with `operation`.
+    pub(crate) async fn execute<C: CommandCodec>(
+        &self,
+        operation: &'static str,
+        command: C::Command,
+    ) -> ExecuteResult<C> {
+        self.execute_after::<C>(operation, command, Duration::ZERO)
+            .await
+    }
+
+    /// Executes a command for an operation that has already `spent` a part of the command timeout.
+    pub(crate) async fn execute_after<C: CommandCodec>(
+        &self,
+        operation: &'static str,
+        command: C::Command,
+        spent: Duration,
+    ) -> ExecuteResult<C> {
+        let span = tracing::debug_span!("execute", group = %self.name);
+        let executed = async {
+            let options = SendOptions {
+                spent,
+                ..SendOptions::new(SendMode::Ordered, operation)
+            };
+            let pending = Submitted::<C>::feed(self, command, options).await?;
+            pending.await
+        };
+        executed.instrument(span).await
+    }
+
+    /// Executes commands that `C` encodes. `C` must match the group's state.
+    pub(crate) async fn execute_many<C: CommandCodec>(
+        &self,
+        operation: &'static str,
+        commands: impl IntoIterator<Item = C::Command>,
+    ) -> Vec<ExecuteResult<C>> {
+        let span = tracing::debug_span!("execute", group = %self.name);
+        let pending = SubmittedMany::<C>::feed(self, operation, commands);
+        async { pending.await.await }.instrument(span).await
+    }
+}
 
 /// Appends a command to a batch, and returns its cost in budget permits.
 fn encode<C: CommandCodec>(

@@ -135,7 +135,7 @@ impl Groups {
         let mut under_replicated = Streaks::default();
         let mut leaderless = Streaks::default();
         loop {
-            self.sleep(REVIEW_INTERVAL, "review groups").await;
+            self.0.tasks.sleep(REVIEW_INTERVAL, "review groups").await;
             self.abandon_unused_groups().await;
             let groups = self.metrics();
             for group in under_replicated.update(&groups, |it| it.is_under_replicated) {
@@ -168,7 +168,7 @@ impl Groups {
         for group in forming {
             let claim = Claim::new(self, group);
             if let (Decision::Share, Some(member)) = claim.submit(Input::Abandon).await {
-                member.send_event(Event::Abandon(Box::new(claim)));
+                member.inbox.send(Event::Abandon(Box::new(claim)));
             }
         }
     }

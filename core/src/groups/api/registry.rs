@@ -18,13 +18,12 @@ use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::driver::Input;
 use smalti_consensus::ids::{Generation, Position, Zone};
 use smalti_discovery::{Catalog, PeerEntry, Selection};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::builder::COMMAND_TIMEOUT;
 use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
-use super::commands::CommandQueue;
+use super::commands::COMMAND_TIMEOUT;
 use super::membership::LocalMember;
 use super::readiness::Startup;
 use super::service::ClientService;
@@ -41,7 +40,7 @@ use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, Creation};
 use crate::groups::status::GroupStatus;
 use crate::groups::supervisor::{self, Ending, MemberSettings, MemberSupervisor};
-use crate::groups::worker::inbox::Event;
+use crate::groups::worker::inbox::{Event, MemberInbox};
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
 use crate::groups::worker::storage::GroupStorage;
 use crate::meters::GroupMeter;
@@ -119,7 +118,7 @@ pub(in crate::groups) struct JoinedGroup {
     pub(in crate::groups) name: Name,
     pub(in crate::groups) keyring: Keyring,
     /// The worker's queue. Sending fails only if the worker has ended.
-    pub(in crate::groups) events: mpsc::UnboundedSender<Event>,
+    pub(in crate::groups) inbox: MemberInbox,
     /// Whether the catalog lists another node that holds the group's log. This is the value that
     /// was last reported to the worker.
     pub(super) is_advertised: Option<bool>,
@@ -140,7 +139,7 @@ pub(in crate::groups) struct JoinedGroup {
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
     /// The member's queue, and the service with which it answers clients.
-    pub(super) service: Option<(Arc<CommandQueue>, Arc<dyn ClientService>)>,
+    pub(super) service: Option<(MemberInbox, Arc<dyn ClientService>)>,
 }
 
 /// The dependencies and settings of a node's groups.
@@ -363,7 +362,7 @@ impl Groups {
     pub(in crate::groups) fn service(
         &self,
         group: GroupId,
-    ) -> Option<(Arc<CommandQueue>, Arc<dyn ClientService>)> {
+    ) -> Option<(MemberInbox, Arc<dyn ClientService>)> {
         self.members().get(&group)?.service.clone()
     }
 
@@ -435,9 +434,8 @@ impl Groups {
     /// Commits the deletion of a group through this node's member, which may be passive.
     async fn delete(&self, group: GroupId) -> Result<(), OperationRefused> {
         let member = self.members().get(&group).and_then(|it| it.running.clone());
-        let mut member = Arc::unwrap_or_clone(member.ok_or(OperationRefused::NotAMember)?);
-        member.queue = member.queue.with_timeout(COMMAND_TIMEOUT);
-        member.delete(true).await.map_err(|error| {
+        let member = member.ok_or(OperationRefused::NotAMember)?;
+        member.delete(true, COMMAND_TIMEOUT).await.map_err(|error| {
             if error.may_have_applied() {
                 OperationRefused::NotCommitted
             } else {
@@ -509,7 +507,7 @@ impl Groups {
                 return skipped.ok_or(OperationRefused::NotPoisoned);
             }
         };
-        let sent = joined.events.send(event);
+        let sent = joined.inbox.events.send(event);
         sent.map_err(|_| OperationRefused::NotAMember)?;
         Ok(None)
     }
@@ -525,7 +523,7 @@ impl Groups {
     pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Name> {
         let members = self.members();
         let joined = members.get(&group)?;
-        joined.events.send(event).ok()?;
+        joined.inbox.events.send(event).ok()?;
         Some(joined.name.clone())
     }
 

@@ -6,15 +6,16 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use smalti_base::time::Duration;
 use smalti_base::{value, wire};
 use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{MESSAGE_LEN_MAX, ReadAnswer};
 use smalti_consensus::ids::Version;
 
-use super::commands::CommandQueue;
 use super::registry::Groups;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::StateMachine;
+use crate::groups::worker::inbox::MemberInbox;
 use crate::groups::worker::query::{self, Consistency};
 use crate::runtime::BoxFuture;
 
@@ -124,7 +125,7 @@ pub(in crate::groups) trait RemoteOutput: Send {
 /// A read that a member is answering.
 pub(crate) struct ReadContext<'a> {
     pub(crate) groups: &'a Groups,
-    pub(crate) queue: &'a CommandQueue,
+    pub(crate) inbox: &'a MemberInbox,
     /// Whether the reader has write access.
     pub(crate) may_write: bool,
     pub(in crate::groups) output: ReadOutput<'a>,
@@ -208,7 +209,10 @@ impl<M: StateMachine> ClientService for MachineService<M> {
                 answered.unwrap_or_else(|_| Err("the query has panicked on the gateway".to_owned()))
             });
             read.turn().await;
-            let queried = read.queue.query(Consistency::Weak, query).await;
+            let queried = read
+                .inbox
+                .query(Consistency::Weak, Duration::ZERO, query)
+                .await;
             let queried = queried.map_err(|_| ServiceError::Unavailable)?;
             let result = queried.result?;
             read.send(|| result).await?;

@@ -18,7 +18,7 @@ use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::storage::StorageError;
 
-use super::builder::COMMAND_TIMEOUT;
+use super::commands::COMMAND_TIMEOUT;
 use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use crate::groups::Retention;
@@ -130,7 +130,9 @@ impl GroupDescriptor {
         };
         let membership = options.join(replica).await?;
         if self.is_deleted {
-            membership.send_event(Event::Input(smalti_consensus::driver::Input::RewriteRecord));
+            membership
+                .inbox
+                .send(Event::Input(smalti_consensus::driver::Input::RewriteRecord));
         }
         Ok(())
     }
@@ -301,7 +303,10 @@ impl Groups {
         let mut ended = self.watch_ended_members();
         let mut reported = BTreeMap::new();
         loop {
-            self.sleep(PASSIVE_DELAY, "resume stored groups").await;
+            self.0
+                .tasks
+                .sleep(PASSIVE_DELAY, "resume stored groups")
+                .await;
             let dormant = self.dormant_groups();
             for (group, (name, reason)) in &dormant {
                 if !reported.contains_key(group) && !self.shutdown().is_cancelled() {

@@ -8,6 +8,7 @@ use smalti_base::wire;
 
 use super::handle::{Gateway, GatewayHold, WatchSlot};
 use crate::groups::api::service::ReadOutput;
+use crate::groups::worker::inbox::MemberInbox;
 use crate::groups::{
     ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
     ServiceError,
@@ -24,7 +25,7 @@ pub(crate) struct GroupAccess {
 
 #[derive(Clone)]
 enum ReadPath {
-    Member(Arc<dyn ClientService>),
+    Member(MemberInbox, Arc<dyn ClientService>),
     Client(Gateway),
 }
 
@@ -35,7 +36,7 @@ impl GroupAccess {
         Self {
             commands: group.commands(),
             groups: group.groups().clone(),
-            reads: ReadPath::Member(service),
+            reads: ReadPath::Member(group.membership.inbox.clone(), service),
         }
     }
 
@@ -56,7 +57,7 @@ impl GroupAccess {
     pub(crate) fn hold_gateway(&self) -> Option<GatewayHold> {
         match &self.reads {
             ReadPath::Client(gateway) => Some(GatewayHold::new(gateway)),
-            ReadPath::Member(_) => None,
+            ReadPath::Member(..) => None,
         }
     }
 
@@ -64,7 +65,7 @@ impl GroupAccess {
     pub(crate) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
         match &self.reads {
             ReadPath::Client(gateway) => gateway.watch_slot(len),
-            ReadPath::Member(_) => unreachable!("a member watches its own replica"),
+            ReadPath::Member(..) => unreachable!("a member watches its own replica"),
         }
     }
 
@@ -77,26 +78,26 @@ impl GroupAccess {
         let query = wire::encode(query).expect("numbers and byte strings can always be encoded");
         let access = self.clone();
         Box::pin(async move {
-            let service = match &access.reads {
-                ReadPath::Member(service) => service,
+            let (inbox, service) = match &access.reads {
+                ReadPath::Member(inbox, service) => (inbox, service),
                 ReadPath::Client(gateway) => return gateway.read(mode, query.into()).await,
             };
             let groups = &access.groups;
-            let queue = &*access.commands;
+
             if mode == ReadMode::Strong {
-                queue.catch_up().await?;
+                inbox.catch_up(access.commands.command_timeout).await?;
             }
             let output = ReadOutput::Local(Vec::new());
             let mut context = ReadContext {
                 groups,
-                queue,
+                inbox,
                 may_write: true,
                 output,
             };
             match (service.read(&query, &mut context).await, context.output) {
                 (Ok(version), ReadOutput::Local(parts)) => Ok(ReadAnswer { version, parts }),
                 (Err(ServiceError::Invalid(reason)), _) => Err(QueryError::Invalid(reason)),
-                _ => Err(QueryError::Stopped(queue.stop_reason())),
+                _ => Err(QueryError::Stopped(inbox.queue.stop_reason())),
             }
         })
     }

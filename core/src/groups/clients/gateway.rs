@@ -27,10 +27,10 @@ use super::server::{queue, receive};
 use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::connections::{ConnectionGuard, LinkError};
 use crate::groups::api::service::ReadOutput;
-use crate::groups::worker::inbox::{ClientEvent, Event};
+use crate::groups::worker::inbox::{ClientEvent, Event, MemberInbox};
 use crate::groups::{
-    ClientService, ClientWatches, CommandQueue, CommandRefusal, Groups, QueryError, ReadAnswer,
-    ReadContext, ServiceError, WatchEvent,
+    ClientService, ClientWatches, CommandRefusal, Groups, QueryError, ReadAnswer, ReadContext,
+    ServiceError, WatchEvent,
 };
 use crate::runtime::coop::cooperate;
 use crate::task::optional;
@@ -111,7 +111,7 @@ pub(super) struct GatewayStream {
     groups: Groups,
     group: GroupId,
     allows_stale: bool,
-    member: Arc<CommandQueue>,
+    inbox: MemberInbox,
     service: Arc<dyn ClientService>,
     id: ClientId,
     may_write: bool,
@@ -142,7 +142,7 @@ struct CommandNumber {
 impl GatewayStream {
     pub(super) fn new(
         groups: &Groups,
-        member: &CommandQueue,
+        inbox: MemberInbox,
         service: Arc<dyn ClientService>,
         client: AcceptedClient,
         result_streams: VecDeque<LinkSender<ClientProtocol>>,
@@ -161,15 +161,14 @@ impl GatewayStream {
             messages,
         };
         // If the member has stopped, `reports` ends.
-        member.send_event(Event::Client(id, connected));
+        inbox.send(Event::Client(id, connected));
         let (paths, results) = ResultPaths::new(result_streams);
         Self {
             groups: groups.clone(),
             group,
             allows_stale,
-            machine: ClientStream::new(member.tasks.runtime().now()),
-            // A lagging gateway must fail within the query timeout, so that its client fails over.
-            member: member.with_timeout(Duration::ZERO),
+            machine: ClientStream::new(inbox.queue.tasks.runtime().now()),
+            inbox,
             service,
             id,
             may_write,
@@ -195,15 +194,13 @@ impl GatewayStream {
     ) -> Result<GatewayRefusal, LinkError> {
         let (sender, receiver) = reads.halves();
         let reads = StreamHalves { sender, receiver };
-        let runtime = self.member.tasks.runtime().clone();
+        let runtime = self.inbox.queue.tasks.runtime().clone();
         let mut timer = Timer::new(runtime.clone());
         let mut reports = Vec::new();
         let mut confirmation = None;
         loop {
             if self.machine.start_confirmation() {
-                let groups = self.groups.clone();
-                let member = self.member.clone();
-                confirmation = Some(Box::pin(catch_up(groups, member)));
+                confirmation = Some(Box::pin(catch_up(self.inbox.clone())));
             }
             if let Some(refusal) = self.send_queued(ClientTraffic::Commands, commands.sender)? {
                 return Ok(refusal);
@@ -336,7 +333,7 @@ impl GatewayStream {
     }
 
     fn health(&self) -> GatewayHealth {
-        let status = self.member.status.get();
+        let status = self.inbox.queue.status.get();
         GatewayHealth {
             refusal: check_health(&self.groups, self.group, self.allows_stale).err(),
             // The published index does not advance while a value is undecodable.
@@ -444,9 +441,12 @@ impl GatewayStream {
     fn spawn(&mut self, id: u64, read: impl Future<Output = ()> + Send + 'static) {
         let cancelled = self.closed.child_token();
         self.running.insert(id, cancelled.clone());
-        self.member.tasks.spawn("read for a client", async move {
-            cancelled.run_until_cancelled(read).await;
-        });
+        self.inbox
+            .queue
+            .tasks
+            .spawn("read for a client", async move {
+                cancelled.run_until_cancelled(read).await;
+            });
     }
 
     fn push_watch_event(&mut self, event: WatchEvent) {
@@ -511,7 +511,7 @@ impl GatewayStream {
         let end = (message == ClientMessage::Close).then_some(GatewayRefusal::Unavailable);
         if let Ok(budget) = self.budget.clone().acquire_many_owned(kib as u32).await {
             let event = ClientEvent::Message(message, budget);
-            self.member.send_event(Event::Client(self.id, event));
+            self.inbox.send(Event::Client(self.id, event));
         }
         end
     }
@@ -527,7 +527,7 @@ impl GatewayStream {
     ) -> impl Iterator<Item = (Sequence, CommandRefusal)> {
         let config = self.groups.default_config();
         let is_checked = self.may_write && !mutant!(config, InvalidCommandForwarded);
-        let versions = *self.member.version_limit.lock().ignore_poison();
+        let versions = *self.inbox.queue.version_limit.lock().ignore_poison();
         let commands = batch
             .commands
             .iter()
@@ -563,7 +563,7 @@ impl GatewayStream {
             CommandRefusal::Lossy => None,
         });
         let invalid = std::iter::once((first, reason)).chain(later);
-        let now = self.member.tasks.runtime().now();
+        let now = self.inbox.queue.tasks.runtime().now();
         for (sequence, reason) in Vec::from_iter(invalid.take(INVALID_REPORTS_MAX)) {
             last = last.max(sequence);
             let report = GatewayMessage::Invalid(session, sequence, reason.into());
@@ -582,7 +582,7 @@ impl GatewayStream {
             return self.push_answer(id, answer);
         }
         let groups = self.groups.clone();
-        let member = self.member.clone();
+        let inbox = self.inbox.clone();
         let service = self.service.clone();
         let mut writer = ResultWriter::new(id, self.paths.clone(), ResultParts::default());
         let may_write = self.may_write;
@@ -590,7 +590,7 @@ impl GatewayStream {
             loop {
                 let mut context = ReadContext {
                     groups: &groups,
-                    queue: &member,
+                    inbox: &inbox,
                     may_write,
                     output: ReadOutput::Remote(&mut writer),
                 };
@@ -608,16 +608,18 @@ impl GatewayStream {
 impl Drop for GatewayStream {
     fn drop(&mut self) {
         self.closed.cancel();
-        self.member
-            .send_event(Event::Client(self.id, ClientEvent::Disconnected));
+        self.inbox
+            .send(Event::Client(self.id, ClientEvent::Disconnected));
     }
 }
 
 /// Performs a linearizable read, and returns whether it has succeeded.
-async fn catch_up(groups: Groups, member: Arc<CommandQueue>) -> bool {
+async fn catch_up(inbox: MemberInbox) -> bool {
+    let tasks = &inbox.queue.tasks;
     loop {
-        match member.catch_up().await {
-            Err(QueryError::Busy) => groups.sleep(BUSY_DELAY, "read for a client").await,
+        // A lagging gateway must fail within the query timeout, so that its client fails over.
+        match inbox.catch_up(Duration::ZERO).await {
+            Err(QueryError::Busy) => tasks.sleep(BUSY_DELAY, "read for a client").await,
             result => return result.is_ok(),
         }
     }

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
@@ -14,7 +14,6 @@ use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::value;
-use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{FollowEnd, Service};
 use smalti_consensus::entries::{COMMAND_LEN_MAX, Difference};
 use smalti_consensus::ids::Version;
@@ -24,12 +23,11 @@ use tokio_util::sync::DropGuard;
 use super::access::decode_parts;
 use super::search::MemberSearch;
 use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest};
-use crate::groups::api::backlog::CommandBacklog;
-use crate::groups::api::commands::BUDGET;
+use crate::groups::api::commands::CommandQueue;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::{
-    CommandError, CommandQueue, CommandSender, Consistency, Executed, GroupBuilder,
-    GroupCredentials, GroupStatus, Groups, Queried, QueryError, ReadAnswer, ReadMode, StateMachine,
+    CommandError, CommandSender, Consistency, Executed, GroupBuilder, GroupCredentials, Groups,
+    Queried, QueryError, ReadAnswer, ReadMode, StateMachine,
 };
 use crate::runtime::{BoxFuture, oneshot};
 use crate::task::HandleGuard;
@@ -67,6 +65,7 @@ struct ClientShared {
     groups: Groups,
     credentials: GroupCredentials,
     queue: Arc<CommandQueue>,
+    command_timeout: Duration,
     state: watch::Receiver<ClientState>,
     reads: mpsc::UnboundedSender<ReadRequest>,
     next_read: AtomicU64,
@@ -105,31 +104,23 @@ impl ClientOptions {
                 ..
             } = self;
             let slot = groups.0.client_slots.client()?;
-            let (events, commands) = mpsc::unbounded_channel();
+            let (submitted, submissions) = mpsc::unbounded_channel();
             let (reads, requests) = mpsc::unbounded_channel();
             let (state_sender, mut state) = watch::channel(ClientState::default());
             let tasks = groups.0.tasks.clone();
             let closing = groups.shutdown().child_token();
-            let queue = Arc::new(CommandQueue {
-                name: self.name,
-                status: watch::Sender::new(GroupStatus::new()),
-                tasks: tasks.clone(),
-                command_timeout: self.timeout,
-                version_limit: Arc::new(Mutex::new(VersionLimit::unknown(groups.0.local))),
-                events,
-                budget: Arc::new(Semaphore::new(BUDGET)),
-                backlog: CommandBacklog::new(),
-                // No handle exists before the first gateway has reported the versions.
-                knows_voters: Arc::new(AtomicBool::new(true)),
-            });
+            let sink = move |submission| submitted.send(submission).is_ok();
+            let queue = CommandQueue::new(self.name, &tasks, groups.0.local, sink);
+            // No handle exists before the first gateway has reported the versions.
+            queue.knows_voters.store(true, Ordering::Relaxed);
             let service = Service::Gateway { allows_stale };
             let name = queue.name.clone();
             let search = MemberSearch::new(groups.clone(), name, credentials.clone(), service);
-            let worker = ClientWorker::new(queue.clone(), state_sender, search);
+            let worker = ClientWorker::new(queue.clone(), self.timeout, state_sender, search);
             groups
                 .0
                 .clients
-                .spawn("client", worker.run(commands, requests, closing.clone()));
+                .spawn("client", worker.run(submissions, requests, closing.clone()));
             let closing = closing.drop_guard();
 
             let is_refused = |state: &ClientState| {
@@ -164,6 +155,7 @@ impl ClientOptions {
                 groups,
                 credentials,
                 queue,
+                command_timeout: self.timeout,
                 state,
                 reads,
                 next_read: AtomicU64::new(0),
@@ -362,7 +354,10 @@ impl Gateway {
     }
 
     pub(crate) fn commands(&self) -> CommandSender {
-        CommandSender(self.0.clone())
+        CommandSender {
+            queue: self.0.clone(),
+            command_timeout: self.0.command_timeout,
+        }
     }
 
     /// Sends a query to the gateway, and repeats it after a failover. Cancel safe.

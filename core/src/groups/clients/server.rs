@@ -179,7 +179,7 @@ async fn respond(
                         groups, store, group, *start, filter.as_ref(), &mut sender, charge,
                     ) => end,
                 },
-                (Service::Gateway { allows_stale }, _, Some(((member, service), streams))) => {
+                (Service::Gateway { allows_stale }, _, Some(((inbox, service), streams))) => {
                     let client = AcceptedClient {
                         id,
                         peer,
@@ -188,7 +188,7 @@ async fn respond(
                         allows_stale: *allows_stale,
                     };
                     let stream =
-                        GatewayStream::new(groups, &member, service, client, streams.results);
+                        GatewayStream::new(groups, inbox, service, client, streams.results);
                     let commands = StreamHalves {
                         sender: &mut sender,
                         receiver: &mut receiver,

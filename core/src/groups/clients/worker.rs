@@ -20,9 +20,9 @@ use super::search::{AttachedMember, MemberSearch, SearchEvent};
 use super::server::{queue, receive};
 use super::target::ClientTarget;
 use crate::connections::{LinkError, describe_attempt};
+use crate::groups::api::commands::{CommandQueue, Submission};
 use crate::groups::worker::calls::PendingCalls;
-use crate::groups::worker::inbox::Event;
-use crate::groups::{CommandQueue, GroupStatus, Groups, QueryError, Stopped};
+use crate::groups::{GroupStatus, Groups, QueryError, Stopped};
 use crate::runtime::coop::cooperate;
 use crate::runtime::oneshot;
 use crate::task::timer::Timer;
@@ -120,11 +120,12 @@ pub(super) struct ClientWorker {
 impl ClientWorker {
     pub(super) fn new(
         queue: Arc<CommandQueue>,
+        timeout: Duration,
         state: watch::Sender<ClientState>,
         search: MemberSearch,
     ) -> Self {
         let groups = &search.target.groups;
-        let timeout = queue.command_timeout;
+
         let random = u64::from_le_bytes(queue.tasks.runtime().seed("client").as_chunks().0[0]);
         Self {
             machine: ClientMachine::new(
@@ -147,19 +148,19 @@ impl ClientWorker {
     /// Runs the client until `closing` is cancelled.
     pub(super) async fn run(
         mut self,
-        mut commands: mpsc::UnboundedReceiver<Event>,
+        mut commands: mpsc::UnboundedReceiver<Submission>,
         mut reads: mpsc::UnboundedReceiver<ReadRequest>,
         closing: CancellationToken,
     ) {
         let runtime = self.queue.tasks.runtime().clone();
         let mut timer = Timer::new(runtime.clone());
-        let mut events = Vec::new();
+        let mut submissions = Vec::new();
         let mut requests = Vec::new();
         loop {
             let deadline = self.end_turn(runtime.now());
             let local = async {
                 crate::select! {
-                    count = commands.recv_many(&mut events, INPUTS_PER_TURN_MAX) => count > 0,
+                    count = commands.recv_many(&mut submissions, INPUTS_PER_TURN_MAX) => count > 0,
                     count = reads.recv_many(&mut requests, INPUTS_PER_TURN_MAX) => count > 0,
                 }
             };
@@ -187,9 +188,9 @@ impl ClientWorker {
             }
             self.handle_search_events(now);
             // A steady flow of one kind of input must not starve the others.
-            events
+            submissions
                 .extend(std::iter::from_fn(|| commands.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
-            events.drain(..).for_each(|event| self.execute(event));
+            submissions.drain(..).for_each(|it| self.execute(it));
             requests.extend(std::iter::from_fn(|| reads.try_recv().ok()).take(INPUTS_PER_TURN_MAX));
             requests
                 .drain(..)
@@ -205,8 +206,8 @@ impl ClientWorker {
             .take_gateway()
             .filter(|_| self.machine.has_session());
         self.machine.stop();
-        while let Ok(event) = commands.try_recv() {
-            self.execute(event);
+        while let Ok(submission) = commands.try_recv() {
+            self.execute(submission);
         }
         let tasks = self.queue.tasks.clone();
         drop((self, reads));
@@ -231,25 +232,21 @@ impl ClientWorker {
         self.stop_reason.clone()
     }
 
-    fn execute(&mut self, event: Event) {
-        // Handles send no other events to a client.
-        if let Event::Execute {
-            commands,
+    fn execute(&mut self, submission: Submission) {
+        let Submission {
             operation,
             cost,
             reply,
             sent,
             timeout,
             ..
-        } = event
-        {
-            let count = commands.count() as usize;
-            let first = self
-                .calls
-                .open(operation, sent, timeout, count, cost, reply);
-            if let Err(rejection) = self.machine.execute(first, commands) {
-                self.reject(first, count, &rejection);
-            }
+        } = submission;
+        let count = submission.commands.count() as usize;
+        let first = self
+            .calls
+            .open(operation, sent, timeout, count, cost, reply);
+        if let Err(rejection) = self.machine.execute(first, submission.commands) {
+            self.reject(first, count, &rejection);
         }
     }
 

@@ -5,23 +5,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::text::Name;
+use smalti_base::time::Duration;
 use smalti_base::wire::WireVersion;
 use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::driver::{Input, LeaveRefusal, WriteId};
-use smalti_consensus::entries::Commands;
-use smalti_consensus::ids::Term;
 use smalti_consensus::storage::StorageError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tracing::Instrument;
 
-use super::calls::Outcomes;
-use super::query::{Consistency, Query};
+use super::query::{Consistency, ErasedQuery, Query};
 use super::transfers::TransferReply;
+use crate::groups::api::commands::{CommandQueue, Submission};
 use crate::groups::bonds::multiplexer::BondInbox;
+use crate::groups::error::QueryError;
 use crate::groups::supervisor::Usage;
+use crate::observer::{Activity, Outcome, Span};
 use crate::runtime::oneshot;
+use crate::task::Tasks;
 
 /// The maximum size of the queued messages, in bytes. Further messages are dropped, which consensus
 /// tolerates.
@@ -42,19 +45,7 @@ pub(in crate::groups) enum Event {
     /// The space on the disk or the groups' share of the memory has changed.
     LimitsChanged,
     Creation(GroupOutput),
-    Execute {
-        commands: Commands,
-        /// The name of the operation in the simulator's reports.
-        operation: &'static str,
-        /// The only term in which the commands may be applied.
-        term: Option<Term>,
-        /// The number of budget permits that the commands hold.
-        cost: usize,
-        reply: oneshot::Sender<Outcomes>,
-        sent: Instant,
-        /// The command timeout of the handle.
-        timeout: Duration,
-    },
+    Execute(Submission),
     Query {
         query: Query,
         consistency: Consistency,
@@ -97,6 +88,66 @@ pub(in crate::groups) struct LeaveRequest {
     pub(in crate::groups) refusal: oneshot::Sender<LeaveRefusal>,
     /// Makes a new join wait for the outcome, even if the caller of `leave` no longer waits.
     pub(in crate::groups) _pending: Box<dyn Send>,
+}
+
+/// The sending side of the queue of a member's worker.
+#[derive(Clone)]
+pub(crate) struct MemberInbox {
+    pub(crate) queue: Arc<CommandQueue>,
+    pub(in crate::groups) events: mpsc::UnboundedSender<Event>,
+}
+
+impl MemberInbox {
+    pub(in crate::groups) fn new(
+        name: Name,
+        tasks: &Tasks,
+        local: PeerId,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        let worker = events.clone();
+        let sink = move |submission| worker.send(Event::Execute(submission)).is_ok();
+        let queue = CommandQueue::new(name, tasks, local, sink);
+        Self { queue, events }
+    }
+
+    /// Sends an event to the worker. Returns `false` if the group has stopped.
+    pub(in crate::groups) fn send(&self, event: Event) -> bool {
+        self.events.send(event).is_ok()
+    }
+
+    /// Runs a query on the state of a member, and waits for its answer. `timeout` applies only
+    /// to a strong query.
+    pub(in crate::groups) async fn query<R>(
+        &self,
+        consistency: Consistency,
+        timeout: Duration,
+        ErasedQuery { query, answer }: ErasedQuery<R>,
+    ) -> Result<R, QueryError> {
+        let mut observed = Span::start(Activity::Query(&self.queue.name));
+        // If the group has stopped, the query is dropped and `answer` fails.
+        self.send(Event::Query {
+            query,
+            consistency,
+            timeout,
+        });
+        let span = tracing::debug_span!("query", group = %self.queue.name, ?consistency);
+        let answer = answer.instrument(span).await;
+        let result = answer.unwrap_or_else(|_| Err(QueryError::Stopped(self.queue.stop_reason())));
+        observed.end(match &result {
+            Ok(_) => Outcome::Ok,
+            Err(error) => Outcome::Failed(error),
+        });
+        result
+    }
+
+    /// Waits until the replica of a member has every write that was acknowledged before the call.
+    pub(in crate::groups) async fn catch_up(&self, timeout: Duration) -> Result<(), QueryError> {
+        let (reply, answer) = oneshot::channel();
+        // The caller may have dropped its future.
+        let query: Query = Box::new(move |state| drop(reply.send(state.map(drop))));
+        self.query(Consistency::Strong, timeout, ErasedQuery { query, answer })
+            .await
+    }
 }
 
 /// Forwards events from bonds and the store to a worker's queue.

@@ -17,7 +17,7 @@ mod voters;
 pub(super) mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use smalti_base::id::{GroupId, Incarnation, PeerId, UniqueId};
@@ -27,7 +27,7 @@ use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
 use smalti_consensus;
-use smalti_consensus::application::{ReplicatedState as _, VersionLimit};
+use smalti_consensus::application::ReplicatedState as _;
 use smalti_consensus::clients::{ClientId, GatewayMessage};
 use smalti_consensus::creation::{GroupInput, GroupOutput, VoterReport};
 use smalti_consensus::driver::{Claim, Input, Outcome, Output, ReadId, Rejection, WriteId};
@@ -40,6 +40,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::jobs::Jobs;
 use self::resources::{NodeResources, SnapshotNeeds};
+use super::api::commands::{CommandQueue, Submission};
 use super::bonds::multiplexer::{BondMultiplexer, Outgoing};
 use super::creation::Creation;
 use super::error::{QueryError, Stopped};
@@ -57,7 +58,7 @@ use super::worker::waiting::WaitTracker;
 use crate::buggify::BuggifyPoint;
 use crate::meters::{ElectionTimer, GroupMeter};
 use crate::observer::{self, Span};
-use crate::runtime::{BoxFuture, Disk, oneshot};
+use crate::runtime::{BoxFuture, Disk};
 use crate::store::GroupStore;
 use crate::store::events::writer::EventWriter;
 use crate::task::timer::Timer;
@@ -78,7 +79,7 @@ pub(super) struct GroupWorkerParts {
     pub(super) name: Name,
     pub(super) tasks: Tasks,
     pub(super) machine: GroupMachine,
-    pub(super) version_limit: Arc<Mutex<VersionLimit>>,
+    pub(super) queue: Arc<CommandQueue>,
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
     pub(super) multiplexer: BondMultiplexer,
@@ -356,19 +357,21 @@ impl GroupWorker {
                     }
                 }
             }
-            Event::Execute {
-                commands,
-                operation,
-                term,
-                cost,
-                reply,
-                sent,
-                timeout,
-            } => {
-                let count = commands.count() as usize;
+            Event::Execute(submission) => {
+                let count = submission.commands.count() as usize;
+                let operation = submission.operation;
                 if let Some(outcome) = calls::injected_failure(&self.parts.name, operation, count) {
-                    return self.reject_commands(count, cost, reply, &outcome);
+                    return self.reject(submission, &outcome);
                 }
+                let Submission {
+                    commands,
+                    term,
+                    cost,
+                    reply,
+                    sent,
+                    timeout,
+                    ..
+                } = submission;
                 let first = self
                     .calls
                     .open(operation, sent, timeout, count, cost, reply);
@@ -479,17 +482,12 @@ impl GroupWorker {
         self.lag.1 && now < self.lag.0 + LAG
     }
 
-    /// Answers `count` commands that were not submitted, and returns their `cost` to the budget.
-    fn reject_commands(
-        &self,
-        count: usize,
-        cost: usize,
-        reply: oneshot::Sender<Outcomes>,
-        outcome: &Outcome,
-    ) {
-        self.parts.budget.add_permits(cost);
+    /// Answers commands without submitting them, and returns their cost to the budget.
+    fn reject(&self, submission: Submission, outcome: &Outcome) {
+        self.parts.budget.add_permits(submission.cost);
+        let count = submission.commands.count() as usize;
         // The caller may have dropped its future.
-        let _ = reply.send(Outcomes::all(count, outcome));
+        let _ = submission.reply.send(Outcomes::all(count, outcome));
     }
 
     fn query(&mut self, now: Instant, consistency: Consistency, timeout: Duration, query: Query) {
@@ -579,7 +577,7 @@ impl GroupWorker {
             }
         }
         if let Some(limit) = self.parts.machine.poll_version_limit() {
-            *self.parts.version_limit.lock().ignore_poison() = limit;
+            *self.parts.queue.version_limit.lock().ignore_poison() = limit;
         }
         if observer::is_observed() && self.state().is_some() {
             self.report_state();

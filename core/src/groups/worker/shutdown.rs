@@ -56,15 +56,7 @@ impl GroupWorker {
         self.parts.events.close();
         while let Ok(event) = self.parts.events.try_recv() {
             match event {
-                Event::Execute {
-                    commands,
-                    cost,
-                    reply,
-                    ..
-                } => {
-                    let rejected = Outcome::Rejected(Rejection::Stopped);
-                    self.reject_commands(commands.count() as usize, cost, reply, &rejected);
-                }
+                Event::Execute(it) => self.reject(it, &Outcome::Rejected(Rejection::Stopped)),
                 Event::Query { query, .. } => query(Err(QueryError::Stopped(reason.clone()))),
                 _ => {}
             }
