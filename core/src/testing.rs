@@ -27,7 +27,7 @@ pub use crate::store::records::{Extent, FORMAT_VERSION, FileId, FileKind, Record
 /// Returns the number of tasks that a node runs for its groups, clients and leases.
 #[must_use]
 pub fn group_tasks(network: &crate::Network) -> usize {
-    network.groups().task_count() + network.session_tasks().tasks.count()
+    network.groups().context().task_count() + network.session_tasks().tasks.count()
 }
 
 /// Decodes a message and encodes it again. Returns `None` if the bytes are not a message.

@@ -369,7 +369,7 @@ impl InspectionSources {
     /// Returns the reports that answer an inspection.
     pub(super) async fn reports(&self) -> Vec<Report> {
         let mut reports = Vec::from_iter(self.groups.disk_metrics().map(Report::Disk));
-        let durable = self.groups.registered().await;
+        let durable = self.groups.context().registered().await;
         reports.extend(
             durable
                 .bootstrap_peers

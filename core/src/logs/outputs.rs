@@ -247,14 +247,14 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             position.set(key, to_producer_position(start));
         }
         let slot = EventClient::reserve(&groups)?;
-        let streams = groups.streams();
+        let streams = &groups.context().streams;
         let (consumer, mut feed) = streams.feed(stream, &name, position, self.skips_undecodable);
         if feed.close.is_cancelled() {
             return Err(shutting_down().into());
         }
         // Safety: the consumer subscribes only once a member has resolved its start.
         if mutant!(SubscribedBeforeStart) {
-            feed.set_source(Some(groups.local_id()));
+            feed.set_source(Some(groups.context().local));
         }
         let worker = OutputWorker {
             client: EventClient::new(groups, name.clone(), credentials, start, self.filter),

@@ -102,7 +102,7 @@ impl ConsumerGuard {
         let random = || u64::from_le_bytes(runtime.seed("worker sessions").as_chunks().0[0]);
         let workers = slot.get_or_insert_with(|| {
             let config = (*log.config).clone();
-            let local = log.access.groups.local_id();
+            let local = log.access.groups.context().local;
             Arc::new(NodeWorkers {
                 runtime: runtime.clone(),
                 state: Mutex::new(WorkersState {

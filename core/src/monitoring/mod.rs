@@ -144,7 +144,7 @@ impl Metrics {
 
     /// Returns the number of protocol violations by peers.
     pub(crate) fn violations(&self) -> u64 {
-        self.connections.violations() + self.groups.violations()
+        self.connections.violations() + self.groups.context().violations()
     }
 
     /// Records the address that the metrics server is bound to.

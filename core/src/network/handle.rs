@@ -509,7 +509,7 @@ impl Supervisor {
             store.close().await;
         }
         self.tasks.ended().await;
-        self.groups.close_disk().await;
+        self.groups.context().close_disk().await;
     }
 
     /// Runs one step of the shutdown until it completes or `deadline` passes.

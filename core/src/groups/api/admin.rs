@@ -14,6 +14,7 @@ use smalti_consensus::ids::Generation;
 
 use super::commands::{SendMode, SendOptions};
 use super::conditions::GroupConditions;
+use super::departure;
 use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::CommandError;
@@ -148,7 +149,7 @@ impl GroupAdmin {
     /// ```
     #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<GenerationChange> {
-        self.membership.generation_changes.take()
+        self.membership.data.generation_changes.take()
     }
 
     /// Changes how willing this node is to lead, for example after a failed health check.
@@ -329,7 +330,7 @@ impl GroupAdmin {
     /// Returns the limits on the messages of a log, or on the events of a state machine, according
     /// to this node's replica.
     pub fn retention(&self) -> Retention {
-        self.membership.outputs.status().retention
+        self.membership.events().status().retention
     }
 
     /// Replaces the limits on the messages of a log, or on the events of a state machine, on all
@@ -378,7 +379,7 @@ impl GroupAdmin {
     /// Removes the object that the handles of a higher layer share, so that the next handle creates
     /// a new one.
     pub(crate) fn take_wrapper<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        let wrapper = self.membership.wrapper.lock().ignore_poison().take();
+        let wrapper = self.membership.data.wrapper.lock().ignore_poison().take();
         wrapper?.upgrade()?.downcast().ok()
     }
 
@@ -411,7 +412,7 @@ impl GroupAdmin {
     /// }
     /// ```
     pub async fn leave(&self) -> Result<(), Error> {
-        self.membership.leave().await
+        departure::leave_with(&self.membership.groups, &self.membership).await
     }
 
     /// Deletes the group and its data on all nodes. This cannot be undone.
@@ -441,9 +442,17 @@ impl GroupAdmin {
     /// }
     /// ```
     pub async fn delete(&self) -> Result<(), Error> {
-        self.membership
-            .delete(self.may_write, self.membership.command_timeout)
-            .await
+        if !self.may_write {
+            let cause = "the handle is read-only; use a writer of the collection";
+            return Err(departure::deletion_denied(cause));
+        }
+        let membership = &self.membership;
+        departure::delete(
+            membership.groups.context(),
+            membership,
+            membership.command_timeout,
+        )
+        .await
     }
 }
 

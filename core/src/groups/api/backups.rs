@@ -183,7 +183,7 @@ impl Groups {
         let counts_age = self
             .members()
             .get(&group)
-            .is_some_and(|it| it.counts_downtime);
+            .is_some_and(|it| it.member.settings.counts_downtime);
         let put = self.send(
             group,
             &RestoreStep::Commit {
@@ -259,7 +259,7 @@ impl Groups {
         group: GroupId,
         commands: smalti_consensus::entries::Commands,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
-        let queue = self.members().get(&group)?.inbox.queue.clone();
+        let queue = self.members().get(&group)?.member.inbox.queue.clone();
         queue.submit_for_operator(commands)
     }
 

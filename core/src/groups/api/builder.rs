@@ -17,6 +17,7 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use super::commands::COMMAND_TIMEOUT;
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica};
+use super::membership::Membership;
 use super::registry::Groups;
 use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
@@ -411,7 +412,7 @@ impl<M: StateMachine> GroupBuilder<M> {
             on_deleted: None,
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
-        let group = Group::new(self.options.join(replica).await?);
+        let group = Group::new(open(self.options, replica).await?);
         group.serve_clients(Arc::new(MachineService(self.queries)));
         Ok(group)
     }
@@ -420,7 +421,7 @@ impl<M: StateMachine> GroupBuilder<M> {
 impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
     pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, Error> {
-        self.options.join(replica).await.map(Group::new)
+        open(self.options, replica).await.map(Group::new)
     }
 
     /// Makes an in-memory loser of a conflict switch to the winner, even if it has other writes.
@@ -466,4 +467,14 @@ impl GroupBuilder<NoOp> {
         let access = self.options.validate(None)?;
         Ok(self.options.key.group_id(access.verifier().as_ref()))
     }
+}
+
+async fn open(options: JoinOptions, replica: LocalReplica) -> Result<Arc<Membership>, Error> {
+    let groups = options.groups.clone();
+    let timeout = options.command_timeout;
+    Ok(Membership::new(
+        groups,
+        options.join(replica).await?,
+        timeout,
+    ))
 }

@@ -2,13 +2,19 @@
 
 use smalti_base::error::{Error, ErrorKind, context, shutting_down, uncertain};
 use smalti_base::id::GroupId;
+use smalti_base::time::Duration;
+use smalti_consensus::driver::LeaveRefusal;
 
-use super::membership::CANNOT_LEAVE;
+use super::context::GroupsContext;
+use super::local::LocalMember;
 use super::registry::Groups;
-use super::supervision::Claim;
+use super::supervision::{Answer, Claim};
 use crate::groups::Stopped;
 use crate::groups::supervisor::{Decision, Input};
+use crate::groups::worker::inbox::{Event, LeaveRequest};
 use crate::runtime::oneshot;
+
+const CANNOT_LEAVE: &str = "cannot leave the group";
 
 impl Groups {
     /// Leaves a group permanently, and deletes this node's copy of its data.
@@ -41,13 +47,18 @@ impl Groups {
     pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
         let mut changed = self.0.members_changed.subscribe();
         loop {
-            while self.groups_to_resume().contains(&group) && !self.shutdown().is_cancelled() {
+            while self.groups_to_resume().contains(&group)
+                && !self.context().shutdown.is_cancelled()
+            {
                 // `self` owns the sender, so the call cannot fail.
                 let _ = changed.changed().await;
             }
             let claim = Claim::new(self, group);
-            match claim.submit(Input::Leave).await {
-                (Decision::Share, Some(member)) => return member.leave().await,
+            let Answer {
+                decision, member, ..
+            } = claim.submit(Input::Leave).await;
+            match (decision, member) {
+                (Decision::Share, Some(member)) => return leave_with(self, &member).await,
                 (Decision::Refuse(_), _) => return Err(context(CANNOT_LEAVE, Stopped::ShutDown)),
                 _ => {}
             }
@@ -59,7 +70,7 @@ impl Groups {
                 return Err(Error::new(ErrorKind::FailedPrecondition, message));
             }
             let has_failed = self.supervision().supervisor.has_failed(&group);
-            let status = self.members().get(&group).map(|it| it.status.get());
+            let status = self.members().get(&group).map(|it| it.member.status.get());
             if let Some(reason) = status.and_then(|it| it.stopped).filter(|_| has_failed) {
                 return Err(context(CANNOT_LEAVE, reason));
             }
@@ -115,7 +126,7 @@ impl Groups {
     async fn forget_in_turn(&self, group: GroupId) -> Result<(), Error> {
         let name = self.name_of(group);
         let claim = Claim::new(self, group);
-        match claim.submit(Input::Forget).await.0 {
+        match claim.submit(Input::Forget).await.decision {
             Decision::Erase => {}
             Decision::Refuse(refusal) => {
                 return Err(refusal.into_error(format_args!("failed to forget '{name}'")));
@@ -129,5 +140,85 @@ impl Groups {
         }
         tracing::info!(group = %name, "erased the copy of a group");
         Ok(())
+    }
+}
+
+/// See [`leave`](crate::groups::GroupAdmin::leave).
+pub(in crate::groups) async fn leave_with(
+    groups: &Groups,
+    member: &LocalMember,
+) -> Result<(), Error> {
+    let (sender, refusal) = oneshot::channel();
+    let pending = Claim::new(groups, member.group);
+    pending.close();
+    // A worker that ends drops the sender.
+    member.inbox.send(Event::Leave(LeaveRequest {
+        refusal: sender,
+        _pending: Box::new(pending),
+    }));
+    match refusal.await {
+        Ok(refusal) => return Err(context(CANNOT_LEAVE, explain(refusal))),
+        Err(_) => member.ended().await,
+    }
+    match member.stop_reason() {
+        Stopped::Left | Stopped::Deleted => Ok(()),
+        _ if !member.has_disk() => Ok(()),
+        reason => Err(context(CANNOT_LEAVE, reason)),
+    }
+}
+
+/// See [`delete`](crate::groups::GroupAdmin::delete).
+pub(in crate::groups) async fn delete(
+    node: &GroupsContext,
+    member: &LocalMember,
+    limit: Duration,
+) -> Result<(), Error> {
+    // Without a ticket, the request could only time out, because no member accepts this node.
+    if member.status.get().stopped.is_none()
+        && let Some(gate) = &member.keyring.gate
+        && !gate.authorize(&node.local, None).await
+    {
+        return Err(deletion_denied("this node does not have a valid ticket"));
+    }
+    // The worker of a stopped group ignores the request, so an old handle cannot delete a group
+    // that the node has joined again.
+    member.inbox.send(Event::Delete(limit));
+    let ended = member.ended();
+    let in_time = member.tasks.timeout(limit, "delete group", ended).await;
+    in_time.ok_or_else(|| {
+        uncertain(
+            ErrorKind::TimedOut,
+            "the deletion was not committed in time, and may still take effect; it requires \
+                 a quorum of the voters",
+        )
+    })?;
+    match member.stop_reason() {
+        Stopped::Deleted => Ok(()),
+        other => Err(uncertain(
+            ErrorKind::Stopped,
+            format!("failed to delete the group: {other}"),
+        )),
+    }
+}
+
+pub(in crate::groups) fn deletion_denied(cause: &str) -> Error {
+    let message = format!("failed to delete the group: {cause}");
+    Error::new(ErrorKind::PermissionDenied, message)
+}
+
+fn explain(refusal: LeaveRefusal) -> Error {
+    match refusal {
+        LeaveRefusal::LastCopy => Error::new(
+            ErrorKind::FailedPrecondition,
+            "this node has the last durable copy; start another member first, or call `delete()` \
+             to discard the data",
+        ),
+        LeaveRefusal::NoQuorum => Error::new(
+            ErrorKind::Unavailable,
+            "the remaining voters would lack a majority; restart or replace the unreachable voters \
+             first, or run `smalti group remove`; if voters report missing events, start a member \
+             that has a copy, or run `smalti group declare-lost`; if all voters are healthy, the \
+             leader is still verifying its copy, so try again",
+        ),
     }
 }

@@ -14,7 +14,6 @@ use smalti_consensus::ids::{Index, Position, Term};
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;
-use super::commands::COMMAND_TIMEOUT;
 use super::commands::{CommandSender, SendMode, SendOptions};
 use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
@@ -107,7 +106,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the events that this member retains.
     pub(crate) fn event_store(&self) -> &Arc<crate::store::events::reader::EventStore> {
-        &self.membership.outputs
+        self.membership.events()
     }
 
     /// Returns the group's id, which is derived from the group key and the write verifier.
@@ -119,7 +118,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns this member's consensus configuration.
     #[must_use]
     pub fn config(&self) -> &Config {
-        &self.membership.config
+        &self.membership.settings.config
     }
 
     /// Returns the leader that this node knows, if any. The result may be stale.
@@ -154,7 +153,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns the current bonds with the other members. Two readers normally have no bond.
     #[must_use]
     pub fn bonds(&self) -> Bonds {
-        let multiplexer = &self.membership.multiplexer;
+        let multiplexer = &self.groups().context().multiplexer;
         Bonds(multiplexer.topology(self.id()))
     }
 
@@ -409,7 +408,7 @@ impl<M: StateMachine> Group<M> {
         &self,
         create: impl FnOnce(ClosingGuard) -> Arc<T>,
     ) -> Arc<T> {
-        let mut wrapper = self.membership.wrapper.lock().ignore_poison();
+        let mut wrapper = self.membership.data.wrapper.lock().ignore_poison();
         let shared = wrapper
             .as_ref()
             .and_then(|it| it.upgrade()?.downcast().ok());
@@ -423,7 +422,7 @@ impl<M: StateMachine> Group<M> {
     /// Returns the state that was shared by the join that
     /// started the member, which may be an earlier one.
     pub(crate) fn shared<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        self.membership.shared.clone()?.downcast().ok()
+        self.membership.data.shared.clone()?.downcast().ok()
     }
 
     /// Waits until the group has ended on this node, after which the node may join it again.
@@ -438,10 +437,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns a sender of commands for a background task, which does not count as a handle.
     pub(crate) fn background_commands(&self) -> CommandSender {
-        CommandSender {
-            queue: self.membership.inbox.queue.clone(),
-            command_timeout: COMMAND_TIMEOUT,
-        }
+        self.membership.background_commands()
     }
 
     /// Makes this member a gateway, which answers its clients with `service`.

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
 use smalti_base::id::{GroupId, Incarnation};
@@ -20,15 +20,17 @@ use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
 use tokio::sync::{broadcast, mpsc};
 
-use super::membership::{LocalMember, Membership};
-use super::registry::{Groups, JoinedGroup};
+use super::context::GroupsContext;
+use super::local::{LocalMember, MemberData};
+use super::registry::Groups;
 use super::stored::GroupDescriptor;
-use super::supervision::Claim;
+use super::supervision::{Answer, Claim};
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::error::{Stopped, empty_key};
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
+use crate::groups::status::event::GroupEvent;
 use crate::groups::supervisor::{
     self, ContentType, Decision, Ending, Joiner, MemberSettings, Refusal,
 };
@@ -37,8 +39,10 @@ use crate::groups::worker::inbox::{Event, Mailbox, MemberInbox, MessageBytes};
 use crate::groups::worker::storage::GroupStorage;
 use crate::groups::worker::{GroupWorker, GroupWorkerParts, StoreCleanup, WorkerExit};
 use crate::meters::GroupMeter;
-use crate::runtime::{BoxFuture, run_blocking};
+use crate::runtime::{BoxFuture, Disk, run_blocking};
+use crate::store::events::budget::EventBudget;
 use crate::store::events::reader::EventStore;
+use crate::store::events::writer::EventWriter;
 use crate::store::{GroupStore, retry_briefly};
 use crate::task::events::BACKLOG;
 use crate::tickets::{Gate, Validators};
@@ -85,6 +89,13 @@ pub(crate) struct LocalReplica {
     pub(crate) on_deleted: Option<Box<dyn FnOnce() + Send>>,
 }
 
+/// The result of a join. The node may leave the group once it is dropped.
+pub(in crate::groups) struct JoinedMember {
+    pub(in crate::groups) member: Arc<LocalMember>,
+    pub(in crate::groups) data: MemberData,
+    pub(in crate::groups) claim: Claim,
+}
+
 impl JoinOptions {
     /// Joins the group. See [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
     ///
@@ -93,37 +104,43 @@ impl JoinOptions {
     pub(in crate::groups) fn join(
         self,
         replica: LocalReplica,
-    ) -> BoxFuture<'static, Result<Arc<Membership>, Error>> {
+    ) -> BoxFuture<'static, Result<JoinedMember, Error>> {
         Box::pin(self.run(replica))
     }
 
-    async fn run(mut self, mut replica: LocalReplica) -> Result<Arc<Membership>, Error> {
+    async fn run(mut self, mut replica: LocalReplica) -> Result<JoinedMember, Error> {
         let access = self.validate(replica.preference)?;
         let group = self.key.group_id(access.verifier().as_ref());
         self.check_adopted_storage(group, replica.preference)?;
         let name = self.name_of(group);
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
         let mut claim = Claim::new(&self.groups, group);
-        let timeout = self.command_timeout;
-        let member = match claim
-            .request(self.joiner, settings.clone(), self.join_only)
-            .await
-        {
-            (Decision::Start(preference, retention, usage), _) => {
+        let request = claim.request(self.joiner, settings.clone(), self.join_only);
+        let Answer {
+            decision,
+            member,
+            data,
+        } = request.await;
+        let (member, data) = match decision {
+            Decision::Start(preference, retention, usage) => {
                 self.retention = retention;
                 replica.preference = preference;
                 self.join_only = !usage.may_create;
                 self.start(group, access, settings, replica).await?
             }
-            (Decision::Share, member) => member.expect("a running member is registered"),
-            (Decision::Absent | Decision::Erase, _) => {
+            Decision::Share => member.zip(data).expect("a running member is registered"),
+            Decision::Absent | Decision::Erase => {
                 unreachable!("only a request to leave or to forget has this answer")
             }
-            (Decision::Refuse(refusal), _) => {
+            Decision::Refuse(refusal) => {
                 return Err(refusal.into_error(format_args!("failed to open '{name}'")));
             }
         };
-        Ok(Membership::new(member, claim, timeout))
+        Ok(JoinedMember {
+            member,
+            data,
+            claim,
+        })
     }
 
     /// Returns the settings of a member with these options, which must have been validated.
@@ -159,36 +176,43 @@ impl JoinOptions {
         access: WriteAccess,
         settings: Arc<MemberSettings>,
         mut replica: LocalReplica,
-    ) -> Result<Arc<LocalMember>, Error> {
-        let (events, queue) = mpsc::unbounded_channel();
-        let registration = self.register(group, &access, settings, events);
-        if self.joiner == Joiner::Application && replica.shared.is_some() {
-            let signature = replica.state.signature();
+    ) -> Result<(Arc<LocalMember>, MemberData), Error> {
+        let (sender, events) = mpsc::unbounded_channel();
+        let notices = broadcast::channel(BACKLOG).0;
+        let guard = self.register(group, access, settings, sender, &notices);
+        let member = guard.member.clone();
+        if self.joiner == Joiner::Application && member.settings.contents.is_some() {
             self.groups
-                .warn_of_other_secrets(group, &registration.name, signature);
+                .warn_of_other_secrets(group, &member.name, member.settings.signature);
         }
-        let gate = registration.gate.clone();
-        self.join_creation(&registration, &access);
+        self.join_creation(&member);
 
         let queued = Arc::new(MessageBytes::default());
-        let mailbox = Arc::new(Mailbox::new(registration.events.clone(), queued.clone()));
+        let mailbox = Arc::new(Mailbox::new(member.inbox.events.clone(), queued.clone()));
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
-        let descriptor = GroupDescriptor::new(&self, &registration.name, &access, &replica);
-        let shared = replica.shared.clone().map(|(_, shared)| shared);
+        let descriptor =
+            GroupDescriptor::new(&self, &member.name, &member.keyring.access, &replica);
+        let data = MemberData {
+            generation_changes: Arc::default(),
+            wrapper: Arc::default(),
+            shared: replica.shared.clone().map(|(_, shared)| shared),
+        };
         let on_deleted = replica.on_deleted.take();
         let machine = self.build_machine(group, replica, recovered).await;
         let machine = machine.inspect_err(|error| {
             // No caller receives a host's error, and another attempt would fail in the same way.
             if self.joiner == Joiner::Host && error.kind() == ErrorKind::Incompatible {
-                let stopped =
-                    GroupStatus::new().after_stop(Stopped::Failed(error.to_string().into()));
-                registration.status.send_replace(stopped);
+                let reason = Stopped::Failed(error.to_string().into());
+                member
+                    .status
+                    .send_replace(GroupStatus::new().after_stop(reason));
             }
         })?;
 
-        let node = &self.groups.0;
+        let node = self.groups.context();
+        *member.version_limit.lock().ignore_poison() = machine.version_limit();
         // The supervisor may decide before the worker's first turn, and must know of stored data.
-        registration.status.send_modify(|status| {
+        member.status.send_modify(|status| {
             let loaded = machine.status();
             status.generation = loaded.generation;
             status.flags.is_suspended = loaded.flags.is_suspended;
@@ -197,78 +221,38 @@ impl JoinOptions {
             // An empty group would replace the damaged data without an operator's consent.
             node.creation.send(group, GroupInput::JoinOnly(true));
         }
-        let disk = node.skipped.disk().await;
+        let data_dir = node.skipped.disk().await;
 
         // There must be no `await` below. Only the worker removes the group from the bond
         // multiplexer, so a join that is cancelled before the worker starts would leave the group
         // registered there.
-        let name = registration.name.clone();
-        let is_leaf = machine.is_leaf();
-        let groups_max = node.tasks.runtime().variation().groups_max;
-        let groups_max = groups_max.unwrap_or(smalti_discovery::GROUPS_MAX);
-        let announcement =
-            Announcement::new(node.discovery.clone(), group, name, is_leaf, groups_max)
-                .map_err(|error| context("failed to announce the group", error))?;
-        let key = self.key.clone();
-        let multiplexer = node.multiplexer.clone();
-        multiplexer.join(group, key, access.clone(), gate, is_leaf, mailbox);
-
+        let announcement = announce(node, &member, machine.is_leaf(), mailbox)?;
         let replaced = store
             .as_ref()
             .filter(|_| self.joiner != Joiner::Store)
             .and_then(|store| self.groups.remember(store, group, &descriptor));
-        let event_disk = disk
-            .clone()
-            .filter(|_| self.config.storage == Storage::Durable);
-        let name = registration.name.clone();
-        let worker = registration.events.downgrade();
-        let report_damage = Box::new(move |range| {
-            // A group that has stopped repairs nothing.
-            if let Some(worker) = worker.upgrade() {
-                let _ = worker.send(Event::Input(Input::Damaged(Damage::Events(range))));
-            }
-        });
-        let budget = &node.resources.events;
-        let (event_store, outputs) =
-            EventStore::new(&node.tasks, group, name, event_disk, budget, report_damage);
-        self.groups.set_event_store(group, event_store.clone());
-        let commands = &registration.inbox.queue;
-        *commands.version_limit.lock().ignore_poison() = machine.version_limit();
         let parts = GroupWorkerParts {
-            outputs,
-            group,
-            tasks: node.tasks.clone(),
-            queue: commands.clone(),
             machine,
-            events: queue,
+            events,
             queued,
-            multiplexer,
-            creation: node.creation.clone(),
-            liveness: node.connections.liveness().clone(),
-            name: registration.name.clone(),
-            resources: node.resources.clone(),
             store,
-            storage: registration.storage.clone(),
-            data_dir: disk,
-            status: registration.status.clone(),
-            meter: registration.meter.clone(),
-            notices: broadcast::channel(BACKLOG).0,
-            generation_changes: Arc::default(),
-            budget: commands.budget.clone(),
+            outputs: open_events(&member, data_dir.clone(), &node.resources.events),
+            data_dir,
+            notices,
             announcement,
+            data: data.clone(),
             on_deleted,
-            shutdown: self.groups.shutdown().clone(),
-            departure_window: node.departure_window,
-            after_leaving: Incarnation::from_rng(&mut self.groups.rng()),
+            after_leaving: Incarnation::from_rng(&mut node.rng()),
         };
-        let member = Arc::new(self.member(&registration, &parts, event_store, shared));
-        if let Some(joined) = self.groups.members().get_mut(&group) {
-            joined.running = Some(member.clone());
+        if let Some(entry) = self.groups.members().get_mut(&group) {
+            entry.data = Some(data.clone());
         }
         // The worker may end immediately, which must not precede this input.
         self.groups.supervise(group, supervisor::Input::Started);
-        self.spawn_worker(parts, access, registration.guard, replaced);
-        Ok(member)
+        let worker = Box::new(GroupWorker::new(node.clone(), member.clone(), parts));
+        node.tasks
+            .spawn("group", run_worker(worker, guard, replaced));
+        Ok((member, data))
     }
 
     /// Validates the keys, and returns the group's verifier if the group has a write key.
@@ -314,86 +298,60 @@ impl JoinOptions {
         Ok(access)
     }
 
-    /// Adds the group to the node's registry.
+    /// Creates the record of the member, and adds it to the node's table.
     fn register(
         &self,
         group: GroupId,
-        access: &WriteAccess,
+        access: WriteAccess,
         settings: Arc<MemberSettings>,
         events: mpsc::UnboundedSender<Event>,
-    ) -> Registration {
-        let name = self.name_of(group);
-        let node = &self.groups.0;
-        let inbox = MemberInbox::new(name.clone(), &node.tasks, node.local, events.clone());
-        let status = inbox.queue.status.clone();
-        let meter = Arc::new(GroupMeter::default());
-        let gate = self
-            .groups
-            .0
-            .gates
-            .open(name.clone(), self.validators.clone());
-        let runtime = self.groups.0.tasks.runtime();
-        let storage = GroupStorage::new(self.config.storage);
-        let joined = JoinedGroup {
-            name: name.clone(),
+        notices: &broadcast::Sender<GroupEvent>,
+    ) -> EntryGuard {
+        let node = self.groups.context();
+        let name = settings.name.clone();
+        let member = Arc::new(LocalMember {
+            group,
+            settings,
             keyring: Keyring {
                 key: self.key.clone(),
-                access: access.clone(),
-                gate: gate.clone(),
+                access,
+                gate: node.gates.open(name.clone(), self.validators.clone()),
             },
-            inbox: inbox.clone(),
-            is_advertised: None,
-            status: status.clone(),
-            meter: meter.clone(),
-            running: None,
-            _settings: settings,
-            joined_at: runtime.now(),
-            counts_downtime: self.counts_downtime,
-            is_durable: self.config.storage == Storage::Durable,
-            storage: storage.clone(),
-            outputs: None,
-            attachment: None,
-            service: None,
-        };
-        self.groups.register(group, joined);
-        let guard = RegistryGuard {
-            groups: self.groups.clone(),
-            group,
-            failure: Ending::Failed,
+            joined_at: node.tasks.runtime().now(),
+            inbox: MemberInbox::new(name, &node.tasks, node.local, events),
+            storage: GroupStorage::new(self.config.storage),
+            meter: GroupMeter::default(),
+            notices: notices.downgrade(),
             ended: watch::Sender::new(false),
-        };
-        Registration {
-            group,
-            name,
-            gate,
-            events,
-            inbox,
-            status,
-            meter,
-            storage,
-            guard,
+            event_store: OnceLock::new(),
+        });
+        self.groups.register(member.clone());
+        EntryGuard {
+            groups: self.groups.clone(),
+            member,
+            failure: Ending::Failed,
         }
     }
 
     /// Adds the group to the node's group creation.
-    fn join_creation(&self, registration: &Registration, access: &WriteAccess) {
-        let node = &self.groups.0;
-        let group = registration.group;
+    fn join_creation(&self, member: &LocalMember) {
+        let node = self.groups.context();
+        let Keyring { key, access, gate } = &member.keyring;
         let settings = GroupSettings {
-            name: registration.name.clone().into(),
-            prover: Prover::new(&self.key, access, node.secret_key.clone()),
+            name: member.name.clone().into(),
+            prover: Prover::new(key, access, node.secret_key.clone()),
             storage: self.config.storage,
             join_only: self.join_only,
-            needs_ticket: registration.gate.is_some(),
+            needs_ticket: gate.is_some(),
             recover_after: self.config.recover_after,
         };
-        let gate = registration.gate.clone();
-        let worker = registration.events.clone();
+        let worker = member.inbox.events.clone();
         // Sending fails only if the group has stopped.
         let sink = Arc::new(move |output| drop(worker.send(Event::Creation(output))));
-        node.creation.join(group, settings, gate, sink);
-        if let Some(gate) = &registration.gate {
-            self.await_own_ticket(group, gate);
+        node.creation
+            .join(member.group, settings, gate.clone(), sink);
+        if let Some(gate) = gate {
+            self.await_own_ticket(member.group, gate);
         }
     }
 
@@ -442,7 +400,7 @@ impl JoinOptions {
         let is_costly =
             snapshot.is_some_and(|snapshot| snapshot.decoding_cost() > config.inline_bytes_max);
         let state = Box::new(state);
-        let rng = self.groups.rng();
+        let rng = node.rng();
         let build =
             move || GroupMachine::new(now, identity, config, options, recovered, state, rng);
         let machine = if is_costly {
@@ -460,77 +418,6 @@ impl JoinOptions {
             }
             InstallError::Storage(error) => self.store_failed(group, error),
         })
-    }
-
-    /// Returns the state that the group's handles share with the worker.
-    fn member(
-        &self,
-        registration: &Registration,
-        parts: &GroupWorkerParts,
-        outputs: Arc<EventStore>,
-        shared: Option<Arc<dyn Any + Send + Sync>>,
-    ) -> LocalMember {
-        LocalMember {
-            groups: self.groups.clone(),
-            outputs,
-            group: registration.group,
-            inbox: registration.inbox.clone(),
-            config: self.config.clone(),
-            storage: registration.storage.clone(),
-            notices: parts.notices.downgrade(),
-            generation_changes: parts.generation_changes.clone(),
-            multiplexer: parts.multiplexer.clone(),
-            ended: registration.guard.ended.subscribe(),
-            wrapper: Arc::default(),
-            shared,
-            gate: registration.gate.clone(),
-            local: self.groups.0.local,
-        }
-    }
-
-    /// Spawns the task that runs the group and cleans up after it. `replaced` is the descriptor
-    /// with which the group was stored before this join.
-    fn spawn_worker(
-        self,
-        parts: GroupWorkerParts,
-        access: WriteAccess,
-        mut guard: RegistryGuard,
-        replaced: Option<GroupDescriptor>,
-    ) {
-        let group = parts.group;
-        let multiplexer = parts.multiplexer.clone();
-        let name = parts.name.clone();
-        let key = self.key;
-        let worker = Box::new(GroupWorker::new(parts));
-        self.groups.0.tasks.spawn("group", async move {
-            let WorkerExit {
-                store,
-                events_removal,
-                mut departed,
-            } = worker.run().await;
-            if replaced.is_some() && matches!(store, Some((_, StoreCleanup::UndoJoin))) {
-                guard.failure = Ending::Refused;
-            }
-            if let Some((store, cleanup)) = store
-                && let Err(error) = guard.groups.clean_up(store, group, cleanup, replaced).await
-            {
-                tracing::error!(
-                    group = %name,
-                    %error,
-                    "failed to update the stored state of a stopped group"
-                );
-                // The node could restart as the same member, so it must not claim to have departed.
-                departed = None;
-            } else if let Some(removal) = events_removal
-                && let Err(error) = removal.await
-            {
-                tracing::error!(group = %name, %error, "failed to delete the events of a group");
-            }
-            if let Some(departed) = departed {
-                multiplexer.respond_as_departed(departed, group, key, access);
-            }
-            drop(guard);
-        });
     }
 
     /// Enables group creation once this node has a ticket that its own validators accept. If a node
@@ -605,33 +492,104 @@ impl JoinOptions {
     }
 }
 
-/// The state of a group that the node's registry shares with the worker and the handles.
-struct Registration {
-    group: GroupId,
-    name: Name,
-    /// The ticket gate, if the group requires tickets.
-    gate: Option<Gate>,
-    events: mpsc::UnboundedSender<Event>,
-    inbox: MemberInbox,
-    status: watch::Sender<GroupStatus>,
-    meter: Arc<GroupMeter>,
-    storage: GroupStorage,
-    guard: RegistryGuard,
+/// Lists the group in the node's catalog entry, and adds it to the bond multiplexer.
+fn announce(
+    node: &GroupsContext,
+    member: &LocalMember,
+    is_leaf: bool,
+    mailbox: Arc<Mailbox>,
+) -> Result<Announcement, Error> {
+    let group = member.group;
+    let name = member.name.clone();
+    let groups_max = node.tasks.runtime().variation().groups_max;
+    let groups_max = groups_max.unwrap_or(smalti_discovery::GROUPS_MAX);
+    let announcement = Announcement::new(node.discovery.clone(), group, name, is_leaf, groups_max)
+        .map_err(|error| context("failed to announce the group", error))?;
+    let Keyring { key, access, gate } = member.keyring.clone();
+    node.multiplexer
+        .join(group, key, access, gate, is_leaf, mailbox);
+    Ok(announcement)
 }
 
-/// A guard that keeps the group in the node's registry until it is dropped.
-struct RegistryGuard {
+/// Creates the event store of `member`, and returns its writer.
+fn open_events(
+    member: &LocalMember,
+    data_dir: Option<Arc<dyn Disk>>,
+    budget: &EventBudget,
+) -> EventWriter {
+    let worker = member.inbox.events.downgrade();
+    let report_damage = Box::new(move |range| {
+        // A group that has stopped repairs nothing.
+        if let Some(worker) = worker.upgrade() {
+            let _ = worker.send(Event::Input(Input::Damaged(Damage::Events(range))));
+        }
+    });
+    let name = member.name.clone();
+    let disk = data_dir.filter(|_| member.has_disk());
+    let (store, writer) = EventStore::new(
+        &member.tasks,
+        member.group,
+        name,
+        disk,
+        budget,
+        report_damage,
+    );
+    member.event_store.get_or_init(|| store);
+    writer
+}
+
+/// Runs the worker of a member, and cleans up after it. `replaced` is the descriptor with which the
+/// group was stored before this join.
+async fn run_worker(
+    worker: Box<GroupWorker>,
+    mut guard: EntryGuard,
+    replaced: Option<GroupDescriptor>,
+) {
+    let WorkerExit {
+        store,
+        events_removal,
+        mut departed,
+    } = worker.run().await;
+    if replaced.is_some() && matches!(store, Some((_, StoreCleanup::UndoJoin))) {
+        guard.failure = Ending::Refused;
+    }
+    let group = guard.member.group;
+    let name = &guard.member.name;
+    if let Some((store, cleanup)) = store
+        && let Err(error) = guard.groups.clean_up(store, group, cleanup, replaced).await
+    {
+        tracing::error!(
+            group = %name,
+            %error,
+            "failed to update the stored state of a stopped group"
+        );
+        // The node could restart as the same member, so it must not claim to have departed.
+        departed = None;
+    } else if let Some(removal) = events_removal
+        && let Err(error) = removal.await
+    {
+        tracing::error!(group = %name, %error, "failed to delete the events of a group");
+    }
+    if let Some(departed) = departed {
+        let Keyring { key, access, .. } = guard.member.keyring.clone();
+        let multiplexer = &guard.groups.context().multiplexer;
+        multiplexer.respond_as_departed(departed, group, key, access);
+    }
+    drop(guard);
+}
+
+/// A guard that keeps a member in the node's table until it is dropped.
+struct EntryGuard {
     groups: Groups,
-    group: GroupId,
+    member: Arc<LocalMember>,
     /// The ending if the member stops with an error.
     failure: Ending,
-    ended: watch::Sender<bool>,
 }
 
-impl Drop for RegistryGuard {
+impl Drop for EntryGuard {
     fn drop(&mut self) {
-        self.groups.0.creation.leave(self.group);
-        self.groups.unregister(self.group, self.failure);
-        self.ended.send_replace(true);
+        self.groups.context().creation.leave(self.member.group);
+        self.groups.unregister(self.member.group, self.failure);
+        self.member.ended.send_replace(true);
     }
 }

@@ -90,12 +90,13 @@ impl Groups {
         let supervisor = &self.supervision().supervisor;
         let members = self.members();
         let metrics = members.iter().map(|(group, joined)| {
-            let status = joined.status.get();
+            let status = joined.member.status.get();
             let read_stall = joined
-                .outputs
-                .as_ref()
+                .member
+                .event_store
+                .get()
                 .and_then(|store| store.reads.stall(resumed_at));
-            let stall = stall.max(read_stall).filter(|_| joined.is_durable);
+            let stall = stall.max(read_stall).filter(|_| joined.member.has_disk());
             // A write that lacks space is repeated, and therefore looks like a stalled one.
             let disk = stall.map(|duration| {
                 if is_full {
@@ -109,22 +110,24 @@ impl Groups {
                 is_starting,
                 is_open: supervisor.is_open(group),
                 is_hosted: supervisor.is_hosted(group),
-                age: now.since(joined.joined_at),
+                age: now.since(joined.member.joined_at),
             };
             let blocks = |reason: &Unavailable| reason.blocks_readiness(&status, scope);
             let lacks_copies = status.has_lost_replica || (status.replicas == 1 && !is_alone);
             GroupMetrics {
                 log: None,
                 group: *group,
-                name: joined.name.clone(),
+                name: joined.member.name.clone(),
                 blocks_readiness: unavailable.as_ref().is_some_and(blocks),
                 unavailable,
-                is_under_replicated: joined.is_durable && status.stopped.is_none() && lacks_copies,
+                is_under_replicated: joined.member.has_disk()
+                    && status.stopped.is_none()
+                    && lacks_copies,
                 status,
-                commands: joined.meter.commands.read(),
-                applies: joined.meter.applies.read(),
-                strong_reads: joined.meter.strong_reads.read(),
-                elections: joined.meter.elections.read(),
+                commands: joined.member.meter.commands.read(),
+                applies: joined.member.meter.applies.read(),
+                strong_reads: joined.member.meter.strong_reads.read(),
+                elections: joined.member.meter.elections.read(),
             }
         });
         metrics.collect()
@@ -158,7 +161,7 @@ impl Groups {
             let members = self.members();
             let forming = members
                 .iter()
-                .filter(|(_, it)| it.status.borrow().generation.is_none());
+                .filter(|(_, it)| it.member.status.borrow().generation.is_none());
             forming.map(|(group, _)| *group).collect()
         };
         if !forming.is_empty() {
@@ -167,7 +170,8 @@ impl Groups {
         }
         for group in forming {
             let claim = Claim::new(self, group);
-            if let (Decision::Share, Some(member)) = claim.submit(Input::Abandon).await {
+            let answer = claim.submit(Input::Abandon).await;
+            if let (Decision::Share, Some(member)) = (answer.decision, answer.member) {
                 member.inbox.send(Event::Abandon(Box::new(claim)));
             }
         }

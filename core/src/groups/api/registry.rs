@@ -7,11 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use rand::SeedableRng;
-use rand_chacha::ChaCha8Rng;
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_consensus::config::Storage;
 use smalti_consensus::creation::{GroupInput, Waiting};
@@ -24,7 +23,9 @@ use tokio_util::sync::CancellationToken;
 use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
 use super::commands::COMMAND_TIMEOUT;
-use super::membership::LocalMember;
+use super::context::GroupsContext;
+use super::local::{LocalMember, MemberData};
+
 use super::readiness::Startup;
 use super::service::ClientService;
 use super::stored::StoredGroups;
@@ -39,11 +40,9 @@ use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, Creation};
 use crate::groups::status::GroupStatus;
-use crate::groups::supervisor::{self, Ending, MemberSettings, MemberSupervisor};
+use crate::groups::supervisor::{self, Ending, MemberSupervisor};
 use crate::groups::worker::inbox::{Event, MemberInbox};
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
-use crate::groups::worker::storage::GroupStorage;
-use crate::meters::GroupMeter;
 use crate::runtime::oneshot;
 use crate::store::Store;
 use crate::store::events::reader::EventStore;
@@ -71,71 +70,39 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Groups(pub(in crate::groups) Arc<GroupsShared>);
 
 pub(in crate::groups) struct GroupsShared {
-    pub(in crate::groups) tasks: Tasks,
-    /// The workers of clients, which close their sessions before the node shuts down.
-    pub(in crate::groups) clients: Tasks,
+    context: Arc<GroupsContext>,
     /// The watches of all clients, because a gateway has one budget for each peer.
     pub(in crate::groups) watch_slots: Arc<Semaphore>,
     pub(in crate::groups) client_slots: ClientSlots,
     pub(in crate::groups) requested_links: RequestedLinks,
-    pub(in crate::groups) local: PeerId,
-    pub(in crate::groups) secret_key: SecretKey,
-    /// The node's name, which identifies a process across restarts with a new key.
-    pub(in crate::groups) name: Option<Arc<str>>,
-    pub(in crate::groups) connections: Connections,
-    /// The node's streams, which provide the consumers of outputs.
-    streams: Streams,
-    pub(in crate::groups) discovery: Discovery,
-    pub(in crate::groups) multiplexer: BondMultiplexer,
-    pub(in crate::groups) gates: Gates,
-    pub(in crate::groups) creation: Creation,
-    #[cfg(feature = "testing")]
-    creation_tasks: Tasks,
-    pub(in crate::groups) resources: Arc<NodeResources>,
-    pub(in crate::groups) skipped: SkippedEntries,
-    pub(in crate::groups) departure_window: Duration,
-    pub(in crate::groups) default_config: smalti_consensus::config::Config,
-    /// The storage of the groups that set none.
-    pub(super) default_storage: Storage,
-    pub(super) zone: Option<Zone>,
-    pub(super) started_at: Instant,
     pub(super) startup: Startup,
     pub(super) stored: StoredGroups,
     pub(super) supervision: Mutex<Supervision>,
-    members: Mutex<BTreeMap<GroupId, JoinedGroup>>,
+    members: Mutex<BTreeMap<GroupId, MemberEntry>>,
     /// Notified when a group is added.
     added: Notify,
     pub(super) member_ended: watch::Sender<()>,
     /// Changes whenever a member may have started or ended, or is no longer about to start.
     pub(super) members_changed: watch::Sender<()>,
-    shutdown: CancellationToken,
 }
 
-/// The resources of a member, whose state is in the [`MemberSupervisor`]. The entry of a failed
-/// member is retained, so that operators can see the failure.
-pub(in crate::groups) struct JoinedGroup {
-    /// The group's name in logs and metrics.
-    pub(in crate::groups) name: Name,
-    pub(in crate::groups) keyring: Keyring,
-    /// The worker's queue. Sending fails only if the worker has ended.
-    pub(in crate::groups) inbox: MemberInbox,
+impl std::ops::Deref for GroupsShared {
+    type Target = GroupsContext;
+
+    fn deref(&self) -> &GroupsContext {
+        &self.context
+    }
+}
+
+/// The entry of a member, whose phase is in the [`MemberSupervisor`]. The entry of a failed member
+/// is retained, so that operators can see the failure.
+pub(in crate::groups) struct MemberEntry {
+    pub(super) member: Arc<LocalMember>,
+    /// Set while the worker runs.
+    pub(super) data: Option<MemberData>,
     /// Whether the catalog lists another node that holds the group's log. This is the value that
     /// was last reported to the worker.
     pub(super) is_advertised: Option<bool>,
-    pub(in crate::groups) status: watch::Sender<GroupStatus>,
-    pub(in crate::groups) meter: Arc<GroupMeter>,
-    /// The handles' side of the member, once its worker has started.
-    pub(super) running: Option<Arc<LocalMember>>,
-    /// Retains the settings until the supervisor has dropped them, as a claim does.
-    pub(super) _settings: Arc<MemberSettings>,
-    pub(super) joined_at: Instant,
-    /// Whether the node stores the group on disk.
-    pub(in crate::groups) is_durable: bool,
-    pub(super) storage: GroupStorage,
-    /// Whether a restore counts the age of its backup.
-    pub(super) counts_downtime: bool,
-    /// The retained events, once the worker has started.
-    pub(in crate::groups) outputs: Option<Arc<EventStore>>,
     /// The state that a higher layer has attached to the group.
     pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
     /// The member's queue, and the service with which it answers clients.
@@ -188,12 +155,9 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         setup.creation,
     );
     let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
-    let groups = Groups(Arc::new(GroupsShared {
+    let context = Arc::new(GroupsContext {
         tasks: tasks.clone(),
         clients: tasks.child(),
-        watch_slots: Arc::new(Semaphore::new(smalti_consensus::clients::WATCHES_MAX)),
-        client_slots: ClientSlots::default(),
-        requested_links: RequestedLinks::default(),
         local: setup.secret_key.peer_id(),
         secret_key: setup.secret_key,
         name: setup.name,
@@ -216,6 +180,13 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         departure_window: setup.departure_window,
         zone: setup.zone,
         started_at: tasks.runtime().now(),
+        shutdown: CancellationToken::new(),
+    });
+    let groups = Groups(Arc::new(GroupsShared {
+        context,
+        watch_slots: Arc::new(Semaphore::new(smalti_consensus::clients::WATCHES_MAX)),
+        client_slots: ClientSlots::default(),
+        requested_links: RequestedLinks::default(),
         startup: Startup::default(),
         stored: StoredGroups::new(setup.descriptors),
         supervision: Mutex::default(),
@@ -223,7 +194,6 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         added: Notify::new(),
         member_ended: watch::Sender::new(()),
         members_changed: watch::Sender::new(()),
-        shutdown: CancellationToken::new(),
     }));
     tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
     groups.start_maintenance();
@@ -254,11 +224,6 @@ impl Groups {
         peers
             .map(|(peer, since)| (peer, now.since(since)))
             .collect()
-    }
-
-    /// See [`Inspection::registered`](crate::admin::Inspection::registered).
-    pub(crate) async fn registered(&self) -> creation::DurableGroups {
-        self.0.creation.durable_groups().await
     }
 
     /// See [`Admin::create`](crate::admin::Admin::create).
@@ -293,7 +258,7 @@ impl Groups {
         let members = self.members();
         members
             .iter()
-            .map(|(id, it)| (*id, it.name.clone()))
+            .map(|(id, it)| (*id, it.member.name.clone()))
             .collect()
     }
 
@@ -330,24 +295,23 @@ impl Groups {
         let members = self.members();
         members
             .get(&group)
-            .is_some_and(|it| it.storage.is_durable())
+            .is_some_and(|it| it.member.storage.is_durable())
     }
 
     /// Returns the keys and the ticket gate of a group that this node has joined.
     pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
-        self.members().get(&group).map(|it| it.keyring.clone())
-    }
-
-    pub(crate) fn local_id(&self) -> PeerId {
-        self.0.local
-    }
-
-    pub(crate) fn streams(&self) -> &Streams {
-        &self.0.streams
+        self.members()
+            .get(&group)
+            .map(|it| it.member.keyring.clone())
     }
 
     pub(in crate::groups) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {
-        self.members().get(&group)?.outputs.clone()
+        self.members()
+            .get(&group)?
+            .member
+            .event_store
+            .get()
+            .cloned()
     }
 
     /// Returns the retention limits of a group according to this node's replica.
@@ -372,15 +336,10 @@ impl Groups {
         let members = self.members();
         let durable = members
             .iter()
-            .filter(|(group, it)| it.is_durable && !supervisor.has_failed(group));
-        let stores = durable.filter_map(|(group, it)| Some((*group, it.outputs.clone()?)));
+            .filter(|(group, it)| it.member.has_disk() && !supervisor.has_failed(group));
+        let stores =
+            durable.filter_map(|(group, it)| Some((*group, it.member.event_store.get().cloned()?)));
         stores.collect()
-    }
-
-    pub(super) fn set_event_store(&self, group: GroupId, store: Arc<EventStore>) {
-        if let Some(joined) = self.members().get_mut(&group) {
-            joined.outputs = Some(store);
-        }
     }
 
     /// Attaches the state of a higher layer to `group`, until this node leaves the group.
@@ -433,15 +392,21 @@ impl Groups {
 
     /// Commits the deletion of a group through this node's member, which may be passive.
     async fn delete(&self, group: GroupId) -> Result<(), OperationRefused> {
-        let member = self.members().get(&group).and_then(|it| it.running.clone());
+        let member = self
+            .members()
+            .get(&group)
+            .filter(|it| it.data.is_some())
+            .map(|it| it.member.clone());
         let member = member.ok_or(OperationRefused::NotAMember)?;
-        member.delete(true, COMMAND_TIMEOUT).await.map_err(|error| {
-            if error.may_have_applied() {
-                OperationRefused::NotCommitted
-            } else {
-                OperationRefused::NotAMember
-            }
-        })
+        super::departure::delete(self.context(), &member, COMMAND_TIMEOUT)
+            .await
+            .map_err(|error| {
+                if error.may_have_applied() {
+                    OperationRefused::NotCommitted
+                } else {
+                    OperationRefused::NotAMember
+                }
+            })
     }
 
     /// Validates an operation and forwards it to the group. For a skip, returns the generation and
@@ -458,7 +423,7 @@ impl Groups {
         let is_passive = supervisor.is_passive(&group);
         let members = self.members();
         let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
-        let status = joined.status.get();
+        let status = joined.member.status.get();
         let event = match operation {
             Operation::Create | Operation::Forget => return Ok(None),
             Operation::Delete => return status.check_delete().map(|()| None),
@@ -499,7 +464,7 @@ impl Groups {
                     status.stopped,
                     Some(Stopped::Poisoned { entry, .. }) if entry == wanted
                 );
-                if !joined.is_durable {
+                if !joined.member.has_disk() {
                     return Err(OperationRefused::NotStored);
                 }
                 let skipped = status.generation.filter(|_| has_failed);
@@ -507,14 +472,14 @@ impl Groups {
                 return skipped.ok_or(OperationRefused::NotPoisoned);
             }
         };
-        let sent = joined.inbox.events.send(event);
+        let sent = joined.member.inbox.events.send(event);
         sent.map_err(|_| OperationRefused::NotAMember)?;
         Ok(None)
     }
 
     /// Returns the group's name for logs, or its short id if this node is not a member.
     pub(crate) fn name_of(&self, group: GroupId) -> Name {
-        let name = self.members().get(&group).map(|it| it.name.clone());
+        let name = self.members().get(&group).map(|it| it.member.name.clone());
         name.unwrap_or_else(|| group.short().into())
     }
 
@@ -523,8 +488,8 @@ impl Groups {
     pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Name> {
         let members = self.members();
         let joined = members.get(&group)?;
-        joined.inbox.events.send(event).ok()?;
-        Some(joined.name.clone())
+        joined.member.inbox.events.send(event).ok()?;
+        Some(joined.member.name.clone())
     }
 
     /// Returns the node's status in a group, or `None` if it is not a member.
@@ -533,7 +498,7 @@ impl Groups {
         if supervisor.has_failed(&group) {
             return None;
         }
-        Some(self.members().get(&group)?.status.get())
+        Some(self.members().get(&group)?.member.status.get())
     }
 
     /// Returns the status of this node's member of `group`, which remains readable after the member
@@ -542,37 +507,28 @@ impl Groups {
         &self,
         group: GroupId,
     ) -> Option<watch::Receiver<GroupStatus>> {
-        Some(self.members().get(&group)?.status.subscribe())
+        Some(self.members().get(&group)?.member.status.subscribe())
     }
 
-    /// Returns the number of bond protocol violations by peers since the node started.
-    pub(crate) fn violations(&self) -> u64 {
-        self.0.multiplexer.stats().violations
+    pub(crate) fn context(&self) -> &Arc<GroupsContext> {
+        &self.0.context
     }
 
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.0.tasks
     }
 
-    /// Returns the number of running tasks, without those that serve the bootstrap peers. Those
-    /// depend on the other nodes and not on the groups of this node.
-    #[cfg(feature = "testing")]
-    pub(crate) fn task_count(&self) -> usize {
-        self.0.tasks.count() - self.0.creation_tasks.count()
-    }
-
-    pub(in crate::groups) fn rng(&self) -> ChaCha8Rng {
-        ChaCha8Rng::from_seed(self.0.tasks.runtime().seed("group"))
-    }
-
-    /// Returns the token that is cancelled when the node shuts down.
-    pub(in crate::groups) fn shutdown(&self) -> &CancellationToken {
-        &self.0.shutdown
-    }
-
     /// Registers a member that the supervisor has permitted to start.
-    pub(super) fn register(&self, group: GroupId, joined: JoinedGroup) {
-        self.members().insert(group, joined);
+    pub(super) fn register(&self, member: Arc<LocalMember>) {
+        let group = member.group;
+        let entry = MemberEntry {
+            member,
+            data: None,
+            is_advertised: None,
+            attachment: None,
+            service: None,
+        };
+        self.members().insert(group, entry);
         self.0.added.notify_one();
     }
 
@@ -582,7 +538,7 @@ impl Groups {
         let _removed = self.with_supervisor(|supervisor| {
             let mut members = self.members();
             let joined = members.get_mut(&group)?;
-            let status = joined.status.get();
+            let status = joined.member.status.get();
             let ending = match (status.stopped, status.generation) {
                 (Some(Stopped::Left), Some(generation)) => Ending::Left(generation),
                 (None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted), _) => {
@@ -594,7 +550,7 @@ impl Groups {
             if !matches!(ending, Ending::Failed | Ending::Refused) {
                 return members.remove(&group);
             }
-            joined.running = None;
+            joined.data = None;
             None
         });
     }
@@ -617,11 +573,6 @@ impl Groups {
                 .tasks
                 .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
         futures_util::future::join3(left, self.0.multiplexer.close(), self.0.clients.ended()).await;
-    }
-
-    /// Releases the data directory. All tasks of the node must have ended.
-    pub(crate) async fn close_disk(&self) {
-        self.0.skipped.close().await;
     }
 
     /// Reports for each group whether the catalog lists a member, whenever that changes.
@@ -672,7 +623,7 @@ impl Groups {
         }
     }
 
-    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, JoinedGroup>> {
+    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, MemberEntry>> {
         self.0.members.lock().ignore_poison()
     }
 }

@@ -128,9 +128,10 @@ impl GroupDescriptor {
             shared: None,
             on_deleted: None,
         };
-        let membership = options.join(replica).await?;
+        let joined = options.join(replica).await?;
         if self.is_deleted {
-            membership
+            joined
+                .member
                 .inbox
                 .send(Event::Input(smalti_consensus::driver::Input::RewriteRecord));
         }
@@ -309,7 +310,7 @@ impl Groups {
                 .await;
             let dormant = self.dormant_groups();
             for (group, (name, reason)) in &dormant {
-                if !reported.contains_key(group) && !self.shutdown().is_cancelled() {
+                if !reported.contains_key(group) && !self.context().shutdown.is_cancelled() {
                     tracing::warn!(
                         group = %name,
                         reason,
@@ -328,7 +329,7 @@ impl Groups {
             {
                 self.resume(group).await;
             }
-            if self.shutdown().is_cancelled() {
+            if self.context().shutdown.is_cancelled() {
                 return;
             }
             // A failed start also ends a member. This task owns the sender too, so the call cannot

@@ -8,8 +8,8 @@ use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::ids::Generation;
 
-use super::membership::LocalMember;
-use super::registry::{Groups, JoinedGroup};
+use super::local::{LocalMember, MemberData};
+use super::registry::{Groups, MemberEntry};
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::supervisor::{
     ClaimId, CopyState, Decision, Input, Joiner, MemberRequest, MemberSettings, MemberSupervisor,
@@ -18,8 +18,12 @@ use crate::groups::supervisor::{
 use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 
-/// A decision, with the member that was running when it was made.
-type Answer = (Decision, Option<Arc<LocalMember>>);
+/// A decision, with the member that the node had when it was made.
+pub(in crate::groups) struct Answer {
+    pub(in crate::groups) decision: Decision,
+    pub(in crate::groups) member: Option<Arc<LocalMember>>,
+    pub(super) data: Option<MemberData>,
+}
 
 /// The supervisor, and the requests that wait for its answers. Its lock is taken before that of the
 /// registry.
@@ -109,8 +113,8 @@ impl Refusal {
 }
 
 /// Returns the input that informs the supervisor of a member's status.
-fn input_from_status(joined: &JoinedGroup) -> Input {
-    let status = joined.status.borrow();
+fn input_from_status(joined: &MemberEntry) -> Input {
+    let status = joined.member.status.borrow();
     if status.stopped.is_some() {
         return Input::Stopping;
     }
@@ -150,10 +154,16 @@ impl Groups {
         while let Some((group, output)) = supervision.supervisor.poll_output() {
             let event = match output {
                 Output::Answer(id, decision) => {
-                    let member = self.members().get(&group).and_then(|it| it.running.clone());
+                    let members = self.members();
+                    let entry = members.get(&group);
+                    let answer = Answer {
+                        decision,
+                        member: entry.map(|it| it.member.clone()),
+                        data: entry.and_then(|it| it.data.clone()),
+                    };
                     let reply = supervision.waiting.remove(&id);
                     // Sending fails only if the claim is about to be dropped.
-                    let _ = reply.map(|reply| reply.send((decision, member)));
+                    let _ = reply.map(|reply| reply.send(answer));
                     continue;
                 }
                 Output::ClearFailure => {

@@ -108,7 +108,7 @@ impl ClientOptions {
             let (reads, requests) = mpsc::unbounded_channel();
             let (state_sender, mut state) = watch::channel(ClientState::default());
             let tasks = groups.0.tasks.clone();
-            let closing = groups.shutdown().child_token();
+            let closing = groups.context().shutdown.child_token();
             let sink = move |submission| submitted.send(submission).is_ok();
             let queue = CommandQueue::new(self.name, &tasks, groups.0.local, sink);
             // No handle exists before the first gateway has reported the versions.

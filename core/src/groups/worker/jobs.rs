@@ -92,8 +92,8 @@ impl GroupWorker {
             Job::Compute(job) => (false, self.compute("group: encode", job)),
             Job::ReadChunk(position, number) => {
                 let read = store().read_chunk(position, number);
-                let tasks = self.parts.tasks.clone();
-                let group = self.parts.name.clone();
+                let tasks = self.context.tasks.clone();
+                let group = self.member.name.clone();
                 let read = async move {
                     // The peer fetches a chunk that is unavailable from another member.
                     let read = read.await.inspect_err(|error| {
@@ -118,7 +118,7 @@ impl GroupWorker {
             Job::WriteEvents(write) => {
                 // Copied events have no log entries, whose commits would measure the free space.
                 let is_copy = self.parts.store.is_some() && !write.copied.is_empty();
-                let store = self.parts.resources.store.clone().filter(|_| is_copy);
+                let store = self.context.resources.store.clone().filter(|_| is_copy);
                 let write = outputs.write(write);
                 let job = async move {
                     let written = write.await;
@@ -177,18 +177,17 @@ impl GroupWorker {
         name: &'static str,
         job: Computation,
     ) -> BoxFuture<'static, Option<JobResult>> {
-        run_blocking(&**self.parts.tasks.runtime(), name, || job.run())
+        run_blocking(&**self.context.tasks.runtime(), name, || job.run())
     }
 
     /// Returns the job that writes a backup file into the data directory, once that has room for
     /// it. If the member stops before, it repeats the job when it replays its log.
     fn write_backup(&self, replaced: Replaced) -> BoxFuture<'static, Option<JobResult>> {
-        let parts = &self.parts;
-        let runtime = parts.tasks.runtime();
-        let disk = parts.data_dir.clone();
+        let runtime = self.context.tasks.runtime();
+        let disk = self.parts.data_dir.clone();
         let info = BackupInfo::new(
-            parts.group,
-            &parts.name,
+            self.member.group,
+            &self.member.name,
             self.signature,
             runtime.wall(),
             &replaced,
@@ -213,9 +212,10 @@ impl GroupWorker {
             );
             io::Result::Ok(())
         });
-        let tasks = parts.tasks.clone();
-        let name = parts.name.clone();
-        let limits = parts
+        let tasks = self.context.tasks.clone();
+        let name = self.member.name.clone();
+        let limits = self
+            .context
             .resources
             .store
             .as_ref()
@@ -243,9 +243,9 @@ impl GroupWorker {
 
     /// Returns the job that reads all stored data of the group. It starts again after an error.
     fn verify(&self) -> BoxFuture<'static, Option<JobResult>> {
-        let resources = self.parts.resources.clone();
-        let runtime = self.parts.tasks.runtime().clone();
-        let group = self.parts.group;
+        let resources = self.context.resources.clone();
+        let runtime = self.context.tasks.runtime().clone();
+        let group = self.member.group;
         let events = self.parts.outputs.store().clone();
         Box::pin(async move {
             let verification = Verification {
@@ -270,7 +270,7 @@ impl GroupWorker {
     pub(super) fn job_finished(&mut self, FinishedJob { id, result }: FinishedJob) {
         let now = self.read_clocks();
         if let Some((_, started)) = self.jobs.applying.take_if(|(job, _)| *job == id) {
-            self.parts.meter.applies.record(now.since(started), 1);
+            self.member.meter.applies.record(now.since(started), 1);
         }
         match result {
             Some(result) => self
@@ -294,7 +294,7 @@ impl GroupWorker {
             return;
         }
         let now = self.now();
-        let group = &self.parts.name;
+        let group = &self.member.name;
         if self.jobs.log_progress_at.take_if(|at| *at <= now).is_some() {
             match percent {
                 Some(percent) => tracing::info!(%group, percent, "downloading a snapshot"),
@@ -308,11 +308,11 @@ impl GroupWorker {
     /// Records that the group's task has applied entries since `started`.
     pub(super) fn record_inline_apply(&self, started: Instant) {
         let took = self.now().since(started);
-        self.parts.meter.applies.record(took, 1);
+        self.member.meter.applies.record(took, 1);
         if took >= SLOW_APPLY && !self.config().blocking_apply {
             warn_limited!(
-                self.parts.tasks,
-                group = %self.parts.name,
+                self.context.tasks,
+                group = %self.member.name,
                 ?took,
                 "slow apply has blocked the executor; see `ConsensusConfig::with_blocking_apply`"
             );

@@ -20,9 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use smalti_base::id::{GroupId, Incarnation, PeerId, UniqueId};
+use smalti_base::id::{Incarnation, PeerId, UniqueId};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::{Machine, mutant, wire};
 use smalti_consensus as consensus;
@@ -35,19 +34,18 @@ use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::ids::{Index, Version};
 use smalti_consensus::messages::Envelope;
 use smalti_consensus::storage::{StorageError, Write};
-use tokio::sync::{Semaphore, broadcast, mpsc};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{broadcast, mpsc};
 
 use self::jobs::Jobs;
-use self::resources::{NodeResources, SnapshotNeeds};
-use super::api::commands::{CommandQueue, Submission};
-use super::bonds::multiplexer::{BondMultiplexer, Outgoing};
-use super::creation::Creation;
+use self::resources::SnapshotNeeds;
+use super::api::commands::Submission;
+use super::api::context::GroupsContext;
+use super::api::local::{LocalMember, MemberData};
+use super::bonds::multiplexer::Outgoing;
 use super::error::{QueryError, Stopped};
 use super::state::guarded::GuardedState;
 use super::status::GroupStatus;
 use super::status::event::GroupEvent;
-use super::status::generation_changes::GenerationChanges;
 use super::worker::announcement::Announcement;
 use super::worker::calls::{Outcomes, PendingCalls};
 use super::worker::inbox::{Event, LeaveRequest, MessageBytes};
@@ -56,14 +54,13 @@ use super::worker::query::{Consistency, Query, QueryState};
 use super::worker::transfers::Transfers;
 use super::worker::waiting::WaitTracker;
 use crate::buggify::BuggifyPoint;
-use crate::meters::{ElectionTimer, GroupMeter};
+use crate::meters::ElectionTimer;
 use crate::observer::{self, Span};
 use crate::runtime::{BoxFuture, Disk};
 use crate::store::GroupStore;
 use crate::store::events::writer::EventWriter;
 use crate::task::timer::Timer;
-use crate::task::{Tasks, warn_limited};
-use crate::watch;
+use crate::task::warn_limited;
 
 /// The maximum number of events in one turn. In a turn, the worker handles queued events and then
 /// drains the outputs. The events of one turn share one append message per member and one disk
@@ -73,34 +70,19 @@ const EVENTS_PER_TURN_MAX: usize = 1_024;
 /// The duration of a simulated lag. It is too short to cause an election with the default settings.
 const LAG: Duration = Duration::from_millis(750);
 
-/// The resources of a worker.
+/// The resources that only the worker owns.
 pub(super) struct GroupWorkerParts {
-    pub(super) group: GroupId,
-    pub(super) name: Name,
-    pub(super) tasks: Tasks,
     pub(super) machine: GroupMachine,
-    pub(super) queue: Arc<CommandQueue>,
     pub(super) events: mpsc::UnboundedReceiver<Event>,
     pub(super) queued: Arc<MessageBytes>,
-    pub(super) multiplexer: BondMultiplexer,
-    pub(super) liveness: crate::connections::Liveness,
-    pub(super) creation: Creation,
-    pub(super) resources: Arc<NodeResources>,
     pub(super) store: Option<GroupStore>,
-    pub(super) storage: storage::GroupStorage,
     pub(super) data_dir: Option<Arc<dyn Disk>>,
     pub(super) outputs: EventWriter,
-    pub(super) status: watch::Sender<GroupStatus>,
-    pub(super) meter: Arc<GroupMeter>,
     pub(super) notices: broadcast::Sender<GroupEvent>,
-    pub(super) generation_changes: Arc<GenerationChanges>,
-    pub(super) budget: Arc<Semaphore>,
     pub(super) announcement: Announcement,
+    pub(super) data: MemberData,
     /// See [`LocalReplica::on_deleted`](super::LocalReplica::on_deleted).
     pub(super) on_deleted: Option<Box<dyn FnOnce() + Send>>,
-    /// Cancelled when the node starts to shut down.
-    pub(super) shutdown: CancellationToken,
-    pub(super) departure_window: Duration,
     /// The node's incarnation in the group after it has left permanently.
     pub(super) after_leaving: Incarnation,
 }
@@ -132,6 +114,8 @@ pub(super) enum StoreCleanup {
 /// The worker of one group.
 pub(super) struct GroupWorker {
     parts: GroupWorkerParts,
+    context: Arc<GroupsContext>,
+    member: Arc<LocalMember>,
     calls: PendingCalls,
     jobs: Jobs,
     /// The signature of the application's state machine.
@@ -186,11 +170,15 @@ pub(super) struct GroupWorker {
 }
 
 impl GroupWorker {
-    pub(super) fn new(parts: GroupWorkerParts) -> Self {
+    pub(super) fn new(
+        context: Arc<GroupsContext>,
+        member: Arc<LocalMember>,
+        parts: GroupWorkerParts,
+    ) -> Self {
         let state = parts.machine.state().expect("no job has started");
         Self {
             signature: state.signature(),
-            calls: PendingCalls::new(parts.name.clone(), parts.budget.clone()),
+            calls: PendingCalls::new(member.name.clone(), member.budget.clone()),
             jobs: Jobs::default(),
             lag: (Instant::ZERO, false),
             resumed_at: Instant::ZERO,
@@ -206,8 +194,8 @@ impl GroupWorker {
             leader: ElectionTimer::default(),
             log: GroupLog::new(
                 LoggedGroup {
-                    id: parts.group,
-                    name: parts.name.clone(),
+                    id: member.group,
+                    name: member.name.clone(),
                 },
                 &parts.machine.status(),
             ),
@@ -220,20 +208,22 @@ impl GroupWorker {
             has_ended: false,
             is_leading_without_disk: false,
             is_discarded: false,
-            is_damaged: parts.resources.is_damaged(parts.group),
+            is_damaged: context.resources.is_damaged(member.group),
             undecodable_values: 0,
             demand: 0,
             snapshots: SnapshotNeeds::default(),
             next_report: Index::ZERO,
             leadership: Span::default(),
             parts,
+            context,
+            member,
         }
     }
 
     /// Runs the group until it ends on this node.
     pub(super) async fn run(mut self: Box<Self>) -> WorkerExit {
         let mut batch = Vec::new();
-        let mut timer = Timer::new(self.parts.tasks.runtime().clone());
+        let mut timer = Timer::new(self.context.tasks.runtime().clone());
         self.handle(self.now(), Event::LimitsChanged);
         loop {
             let snapshots = self.snapshots;
@@ -259,7 +249,7 @@ impl GroupWorker {
             crate::select! {
                 _ = timer.until(deadline) => {},
                 job = self.jobs.finished() => self.job_finished(job),
-                // The registry has a sender until the worker has ended.
+                // The record of the member has a sender, so the queue stays open.
                 _ = events => {
                     let now = self.read_clocks();
                     for event in batch.drain(..) {
@@ -280,15 +270,15 @@ impl GroupWorker {
     }
 
     fn now(&self) -> Instant {
-        self.parts.tasks.runtime().now()
+        self.context.tasks.runtime().now()
     }
 
     /// Returns the current time, and passes the wall-clock time to the state machine.
     fn read_clocks(&mut self) -> Instant {
-        let runtime = self.parts.tasks.runtime();
+        let runtime = self.context.tasks.runtime();
         self.parts.machine.set_wall_clock(runtime.wall());
         let now = runtime.now();
-        if let Some(pause) = self.parts.liveness.last_pause()
+        if let Some(pause) = self.context.connections.liveness().last_pause()
             && std::mem::replace(&mut self.resumed_at, pause.end) != pause.end
         {
             self.parts.machine.handle(now, Input::Paused(pause));
@@ -341,18 +331,18 @@ impl GroupWorker {
                     Ok(envelope) if self.is_lagging(now, &envelope) => return,
                     Ok(envelope) => Input::Message(peer, envelope),
                     Err(error) => {
-                        let group = &self.parts.name;
+                        let group = &self.member.name;
                         let name = peer.short();
                         warn_limited!(
-                            self.parts.tasks,
+                            self.context.tasks,
                             %group,
                             peer = %name,
                             %error,
                             "failed to decode a message from a member"
                         );
-                        self.parts
+                        self.context
                             .multiplexer
-                            .report_malformed(self.parts.group, peer);
+                            .report_malformed(self.member.group, peer);
                         return;
                     }
                 }
@@ -360,7 +350,8 @@ impl GroupWorker {
             Event::Execute(submission) => {
                 let count = submission.commands.count() as usize;
                 let operation = submission.operation;
-                if let Some(outcome) = calls::injected_failure(&self.parts.name, operation, count) {
+                if let Some(outcome) = calls::injected_failure(&self.member.name, operation, count)
+                {
                     return self.reject(submission, &outcome);
                 }
                 let Submission {
@@ -396,16 +387,16 @@ impl GroupWorker {
             }
             Event::LimitsChanged => {
                 let limits = self
-                    .parts
+                    .context
                     .resources
-                    .limits(self.parts.group, self.parts.store.is_some());
+                    .limits(self.member.group, self.parts.store.is_some());
                 self.parts.outputs.set_cache_limit(limits.cache_bytes / 2);
                 Input::Limits(limits)
             }
             Event::Creation(GroupOutput::Create { epoch, is_restore }) => {
                 Input::Create(consensus::driver::Creation {
                     epoch,
-                    time: self.parts.tasks.runtime().wall(),
+                    time: self.context.tasks.runtime().wall(),
                     is_restore,
                 })
             }
@@ -417,8 +408,8 @@ impl GroupWorker {
             Event::Delete(timeout) => Input::DeleteBy(now + timeout),
             Event::Usage(usage) => {
                 let join_only = !usage.may_create || self.published.flags.is_suspended;
-                let creation = &self.parts.creation;
-                creation.send(self.parts.group, GroupInput::JoinOnly(join_only));
+                let creation = &self.context.creation;
+                creation.send(self.member.group, GroupInput::JoinOnly(join_only));
                 Input::Standby(usage.is_standby)
             }
             Event::Descriptor(encoded) => {
@@ -427,7 +418,7 @@ impl GroupWorker {
                 }
                 return;
             }
-            Event::ShutDown => Input::ShutDownBy(now + self.parts.departure_window),
+            Event::ShutDown => Input::ShutDownBy(now + self.context.departure_window),
             Event::Discard => {
                 self.is_discarded = true;
                 Input::Restart
@@ -448,7 +439,7 @@ impl GroupWorker {
             }
             Event::Leave(request) => {
                 self.leavers.push(request);
-                Input::LeaveBy(now + self.parts.departure_window)
+                Input::LeaveBy(now + self.context.departure_window)
             }
         };
         match input {
@@ -464,7 +455,7 @@ impl GroupWorker {
             }
             Input::Reachable(peer) => self.log.reachability(&self.published, peer, true),
             Input::Unreachable(peer) => self.log.reachability(&self.published, peer, false),
-            Input::SetPreference(it) => storage::check_preference(&self.parts, it),
+            Input::SetPreference(it) => self.check_preference(it),
             Input::Restart => self.log.is_restarting = true,
             _ => {}
         }
@@ -477,14 +468,17 @@ impl GroupWorker {
             return false;
         }
         if now >= self.lag.0 + 2 * LAG {
-            self.lag = (now, BuggifyPoint::LaggingReplica.fires_in(&self.parts.name));
+            self.lag = (
+                now,
+                BuggifyPoint::LaggingReplica.fires_in(&self.member.name),
+            );
         }
         self.lag.1 && now < self.lag.0 + LAG
     }
 
     /// Answers commands without submitting them, and returns their cost to the budget.
     fn reject(&self, submission: Submission, outcome: &Outcome) {
-        self.parts.budget.add_permits(submission.cost);
+        self.member.budget.add_permits(submission.cost);
         let count = submission.commands.count() as usize;
         // The caller may have dropped its future.
         let _ = submission.reply.send(Outcomes::all(count, outcome));
@@ -500,7 +494,7 @@ impl GroupWorker {
                 self.read(query, self.version());
             }
             Consistency::Weak => self.weak_reads.push(query),
-            Consistency::Strong if BuggifyPoint::Busy.fires_for(&self.parts.name, "read") => {
+            Consistency::Strong if BuggifyPoint::Busy.fires_for(&self.member.name, "read") => {
                 query(Err(QueryError::Busy));
             }
             Consistency::Strong => {
@@ -533,20 +527,22 @@ impl GroupWorker {
             _ => None,
         };
         self.parts.announcement.set(generation);
-        self.parts
+        self.context
             .creation
-            .send(self.parts.group, GroupInput::Claim(claim));
+            .send(self.member.group, GroupInput::Claim(claim));
     }
 
     /// Updates the catalog entry and the bonds if this member has become a leaf, or has ceased to
     /// be one.
     fn update_leaf(&mut self) {
-        let parts = &mut self.parts;
-        let is_leaf = parts.machine.is_leaf();
-        if parts.announcement.set_leaf(is_leaf) {
-            tracing::debug!(group = %parts.name, is_leaf, "bonds between readers changed");
-            let peers = parts.multiplexer.set_leaf(parts.group, is_leaf);
-            parts.machine.expect_bonds(peers);
+        let is_leaf = self.parts.machine.is_leaf();
+        if self.parts.announcement.set_leaf(is_leaf) {
+            tracing::debug!(group = %self.member.name, is_leaf, "bonds between readers changed");
+            let peers = self
+                .context
+                .multiplexer
+                .set_leaf(self.member.group, is_leaf);
+            self.parts.machine.expect_bonds(peers);
         }
     }
 
@@ -554,7 +550,7 @@ impl GroupWorker {
 
     /// Executes the state machine's outputs, and publishes the status.
     fn end_turn(&mut self) {
-        storage::report(&self.parts, &mut self.is_leading_without_disk);
+        self.report_storage();
         self.count_undecodable_values();
         let started = self.now();
         let before = self.version();
@@ -577,24 +573,24 @@ impl GroupWorker {
             }
         }
         if let Some(limit) = self.parts.machine.poll_version_limit() {
-            *self.parts.queue.version_limit.lock().ignore_poison() = limit;
+            *self.member.version_limit.lock().ignore_poison() = limit;
         }
         if observer::is_observed() && self.state().is_some() {
             self.report_state();
         }
         if !self.outgoing.is_empty() {
-            self.parts
+            self.context
                 .multiplexer
-                .send(self.parts.group, &mut self.outgoing);
+                .send(self.member.group, &mut self.outgoing);
             self.outgoing.clear();
         }
         self.update_leaf();
         self.report_voters();
         let now = self.now();
         let status = self.parts.machine.status();
-        let demand = self.parts.resources.demand_of(status.log_memory);
+        let demand = self.context.resources.demand_of(status.log_memory);
         if std::mem::replace(&mut self.demand, demand) != demand {
-            self.parts.resources.set_demand(self.parts.group, demand);
+            self.context.resources.set_demand(self.member.group, demand);
         }
         let is_cramped = status.oversized_download.is_some();
         let snapshots = SnapshotNeeds {
@@ -602,9 +598,9 @@ impl GroupWorker {
             is_cramped,
         };
         if std::mem::replace(&mut self.snapshots, snapshots) != snapshots {
-            self.parts
+            self.context
                 .resources
-                .set_snapshots(self.parts.group, snapshots);
+                .set_snapshots(self.member.group, snapshots);
         }
         let own = waiting::of_member(&self.parts.machine, &status);
         let waiting = self.wait.update(now, &self.log.group, own);
@@ -617,7 +613,7 @@ impl GroupWorker {
         self.report_undecodable_values(&mut status);
         if status != self.published {
             let leader = &mut self.leader;
-            let meter = &self.parts.meter;
+            let meter = &self.member.meter;
             leader.update(now, status.leader.is_some(), meter);
             self.log.status(&self.published, &status);
             self.count_damage(&status);
@@ -626,10 +622,10 @@ impl GroupWorker {
                 // Contact the missing voters even if the catalog no longer lists them as members. A
                 // voter that has left permanently can then confirm its departure.
                 let targets = self.parts.machine.status().missing_peers.clone();
-                self.parts.multiplexer.seek(self.parts.group, targets);
+                self.context.multiplexer.seek(self.member.group, targets);
             }
             self.published.clone_from(&status);
-            self.parts.status.send_replace(status);
+            self.member.status.send_replace(status);
         }
         self.log.progress(now, &self.parts.machine.status());
         self.send_to_clients();
@@ -641,9 +637,9 @@ impl GroupWorker {
     fn count_damage(&mut self, status: &GroupStatus) {
         let is_damaged = status.is_damaged() || (self.is_damaged && !status.flags.is_ready);
         if std::mem::replace(&mut self.is_damaged, is_damaged) != is_damaged {
-            self.parts
+            self.context
                 .resources
-                .set_damaged(self.parts.group, is_damaged);
+                .set_damaged(self.member.group, is_damaged);
         }
     }
 
@@ -677,7 +673,7 @@ impl GroupWorker {
                 // stop a member that reports no generation.
                 if self.published.generation.is_none() {
                     let generation = self.parts.machine.status().generation;
-                    let status = &self.parts.status;
+                    let status = &self.member.status;
                     status.send_if_modified(|it| {
                         std::mem::replace(&mut it.generation, generation) != generation
                     });
@@ -685,13 +681,13 @@ impl GroupWorker {
                 let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
                     let took = self.now().since(sent);
-                    self.parts.meter.commands.record(took, count);
+                    self.member.meter.commands.record(took, count);
                 }
             }
             Output::ReadReady(id, version) => {
                 if let Some((started, query)) = self.reads.remove(&id) {
                     let took = self.now().since(started);
-                    self.parts.meter.strong_reads.record(took, 1);
+                    self.member.meter.strong_reads.record(took, 1);
                     self.read(query, Some(version));
                 }
             }
@@ -703,11 +699,11 @@ impl GroupWorker {
             }
             Output::Claim(claim) => self.claim(claim),
             Output::Deleted(deletions) => {
-                let GroupWorkerParts {
-                    creation, group, ..
-                } = &self.parts;
-                self.parts.resources.record_deletions(*group, *deletions);
-                creation.send(*group, GroupInput::Deleted(deletions));
+                let group = self.member.group;
+                self.context.resources.record_deletions(group, *deletions);
+                self.context
+                    .creation
+                    .send(group, GroupInput::Deleted(deletions));
             }
             Output::Event(event) => self.event(event),
             Output::Stopped(reason) => {
@@ -758,7 +754,7 @@ impl GroupWorker {
     }
 
     fn event(&mut self, event: consensus::driver::Event) {
-        self.log.event(&self.parts.tasks, &event);
+        self.log.event(&self.context.tasks, &event);
         if let consensus::driver::Event::TransferEnded(result) = event {
             self.transfers.end(result);
         }
@@ -780,11 +776,11 @@ impl GroupWorker {
 
     fn publish_event(&mut self, mut event: GroupEvent) {
         if let GroupEvent::GenerationChanged(change) = &mut event {
-            self.parts.generation_changes.add(change);
+            self.parts.data.generation_changes.add(change);
             let mut published = self.published.clone();
             published.generation_changes = change.number;
             self.published.clone_from(&published);
-            self.parts.status.send_replace(published);
+            self.member.status.send_replace(published);
         }
         self.notice(event);
     }

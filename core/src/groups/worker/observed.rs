@@ -31,7 +31,7 @@ impl GroupWorker {
             let every = every.max(REPORT_INTERVAL_MIN);
             self.next_report = Index((version.index.0 / every + 1) * every);
             observer::report(Event::State(ReplicaState {
-                group: self.parts.group,
+                group: self.member.group,
                 version,
                 encoding_version,
                 state,
@@ -46,14 +46,14 @@ impl GroupWorker {
             self.leadership.end(Outcome::Ok);
             if status.is_leader() {
                 self.leadership = Span::start(Activity::Leadership {
-                    group: self.parts.group,
-                    name: &self.parts.name,
+                    group: self.member.group,
+                    name: &self.member.name,
                     term: status.term,
                 });
             }
         }
         if status.quorum_lost.is_some() && self.published.quorum_lost.is_none() {
-            observer::report(Event::QuorumLost(&self.parts.name));
+            observer::report(Event::QuorumLost(&self.member.name));
         }
     }
 }

@@ -15,7 +15,9 @@ impl GroupWorker {
     pub(super) fn reported_reason(&self, reason: Stopped) -> Stopped {
         let is_volatile = self.parts.store.is_none();
         match reason {
-            Stopped::Left if is_volatile && self.parts.shutdown.is_cancelled() => Stopped::ShutDown,
+            Stopped::Left if is_volatile && self.context.shutdown.is_cancelled() => {
+                Stopped::ShutDown
+            }
             Stopped::ShutDown if self.is_discarded => Stopped::Left,
             reason => reason,
         }
@@ -23,10 +25,10 @@ impl GroupWorker {
 
     pub(super) fn end(&mut self, reason: Stopped) -> WorkerExit {
         self.has_ended = true;
-        self.parts.resources.set_demand(self.parts.group, 0);
-        self.parts
+        self.context.resources.set_demand(self.member.group, 0);
+        self.context
             .resources
-            .set_snapshots(self.parts.group, SnapshotNeeds::default());
+            .set_snapshots(self.member.group, SnapshotNeeds::default());
         let reason = self.reported_reason(reason);
         self.log.stopped(&reason);
         if let Some(on_deleted) = self
@@ -45,14 +47,14 @@ impl GroupWorker {
             }
         }
         self.publish_events();
-        self.parts.multiplexer.leave(self.parts.group);
+        self.context.multiplexer.leave(self.member.group);
         // Publish the status first, so that callers that are rejected from now on can read the
         // reason.
-        self.parts
+        self.member
             .status
             .send_replace(self.published.after_stop(reason.clone()));
-        self.parts.status.end(reason.clone());
-        self.parts.budget.close();
+        self.member.status.end(reason.clone());
+        self.member.budget.close();
         self.parts.events.close();
         while let Ok(event) = self.parts.events.try_recv() {
             match event {

@@ -17,7 +17,7 @@ impl GroupWorker {
     /// Marks `status` as offline while there are undecodable values. Consensus is unaffected.
     pub(super) fn report_undecodable_values(&self, status: &mut GroupStatus) {
         let before = &self.published;
-        let group = &self.parts.name;
+        let group = &self.member.name;
         let count = self.undecodable_values;
         // Old entries often contain values that later entries replace, so nothing is logged while
         // this node is catching up.
@@ -29,7 +29,7 @@ impl GroupWorker {
             return;
         }
         if status.flags.is_ready && !was_reported {
-            warn_limited!(self.parts.tasks, %group, count, "offline because of undecodable values");
+            warn_limited!(self.context.tasks, %group, count, "offline because of undecodable values");
         }
         status.undecodable_values = count;
         status.is_online = false;

@@ -34,7 +34,7 @@ impl GroupWorker {
             voters: BTreeSet::from_iter(voters(&status)).into_iter().collect(),
         });
         let input = GroupInput::Voters(self.reported_voters.clone());
-        self.parts.creation.send(self.parts.group, input);
+        self.context.creation.send(self.member.group, input);
     }
 }
 
