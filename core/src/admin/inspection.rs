@@ -249,6 +249,7 @@ impl GroupReport {
     fn new(metrics: GroupMetrics, groups: &Groups) -> Self {
         let status = metrics.status;
         let keyring = groups.keyring(metrics.group);
+        let contents = groups.report(metrics.group);
         Self {
             group: metrics.group,
             name: truncate_name(&metrics.name),
@@ -268,8 +269,8 @@ impl GroupReport {
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
             retention: groups.retention(metrics.group),
-            log: crate::logs::ExportedLog::find(groups, metrics.group).map(|log| log.stats()),
-            collection: CollectionKind::find(groups, metrics.group),
+            collection: CollectionKind::reported(&contents),
+            log: contents.into_log(),
             unavailable: metrics.unavailable,
             diverged_at: status.diverged_at,
             requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),

@@ -122,10 +122,7 @@ impl AdminResponder {
             self.reservation = self.permit.take().and_then(Permit::without_deadline);
         }
         if let (Ok(_), Command::Operate(operation)) = (&answer, command) {
-            answer = match crate::logs::operator_command(&groups, group, operation) {
-                Ok(commands) => groups.operate(group, operation, commands).await.and(answer),
-                Err(refusal) => Err(refusal),
-            };
+            answer = groups.operate(group, operation).await.and(answer);
         }
         let is_accepted = answer.is_ok();
         self.send_answer(request, answer).await?;

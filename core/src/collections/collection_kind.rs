@@ -1,11 +1,11 @@
 //! Identifies the kind of a collection whose types are unknown.
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::{GroupId, UniqueId};
+use smalti_base::id::UniqueId;
 use smalti_collections::Collection;
 
 use super::{Cell, Map, Once, PriorityQueue, Set};
-use crate::groups::Groups;
+use crate::groups::FeatureReport;
 
 /// The kind of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,8 +57,11 @@ impl CollectionKind {
         }
     }
 
-    /// Returns the kind of the collection whose group is `group`, if this node has opened it.
-    pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Self> {
-        groups.attachment(group)?.downcast_ref().copied()
+    /// Returns the kind of the collection in `report`, or `None` if the group is no collection.
+    pub(crate) fn reported(report: &FeatureReport) -> Option<Self> {
+        match report {
+            FeatureReport::Collection(signature) => Self::of(*signature),
+            _ => None,
+        }
     }
 }

@@ -3,7 +3,6 @@
 //! The task runs even if the application has no handle, because the holders may all be clients.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use smalti_base::id::StoreId;
 use smalti_collections::leases::LeaseOperation;
@@ -11,24 +10,14 @@ use smalti_collections::sessions::SessionExpiry;
 use smalti_collections::{Command, Operations};
 
 use super::member::MemberShared;
-use crate::groups::{CommandSender, Condition, Group};
+use crate::groups::{CommandSender, Condition};
 use crate::observer;
 use crate::runtime::BoxFuture;
 use crate::task::optional;
 use crate::task::timer::Timer;
 
-/// Starts the task of a member, unless an earlier join has done so.
-pub(super) fn start(group: &Group, id: StoreId, shared: &Arc<MemberShared>) {
-    if !shared.expires_sessions.swap(true, Ordering::Relaxed) {
-        let commands = group.background_commands();
-        group
-            .groups()
-            .tasks()
-            .spawn("expire leases", run(commands, id, shared.clone()));
-    }
-}
-
-async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
+/// Runs until the member has stopped.
+pub(super) async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
     let runtime = commands.tasks.runtime();
     let mut timer = Timer::new(runtime.clone());
     let mut expiry = SessionExpiry::default();

@@ -1,6 +1,5 @@
 //! Adapts a collection to the `ReplicatedState` trait of groups.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -35,8 +34,6 @@ pub(super) struct MemberShared {
     pub(super) snapshot: SharedSnapshot,
     /// The error for a key that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<DecodeError>,
-    /// Whether the task that expires the sessions of leases has started.
-    pub(super) expires_sessions: AtomicBool,
 }
 
 impl MemberShared {
@@ -45,7 +42,6 @@ impl MemberShared {
         Self {
             snapshot: SharedSnapshot::new(machine),
             conflict: OnceLock::new(),
-            expires_sessions: AtomicBool::new(false),
         }
     }
 }

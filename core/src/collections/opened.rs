@@ -3,7 +3,7 @@
 //! Futures are boxed so that they are compiled once in this crate, instead of once per collection
 //! type in each application.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use smalti_base::error::{Error, ErrorKind, context};
 use smalti_base::id::StoreId;
@@ -16,10 +16,9 @@ use super::access::CollectionAccess;
 use super::collection_kind::CollectionKind;
 use super::config::CollectionConfig;
 use super::error::incompatible_key;
-use super::lease_expiry;
+use super::feature::CollectionFeature;
 use super::member::{CollectionMember, MemberShared};
 use super::name::CollectionName;
-use super::service::CollectionService;
 use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;
@@ -129,24 +128,31 @@ impl CollectionType {
     }
 
     /// Returns the replica with which a host joins.
-    pub(crate) fn hosted_replica(self, config: &CollectionConfig) -> LocalReplica {
-        self.replica(&self.new_state(), config, false)
+    pub(crate) fn hosted_replica(self, id: StoreId, config: &CollectionConfig) -> LocalReplica {
+        self.replica(id, &self.new_state(), config, false)
     }
 
     fn replica(
         self,
+        id: StoreId,
         shared: &Arc<MemberShared>,
         config: &CollectionConfig,
         is_reader: bool,
     ) -> LocalReplica {
-        let deleted = shared.clone();
-        let on_deleted = move || deleted.snapshot.set_deleted(&(self.new_machine)());
+        let feature = CollectionFeature {
+            id,
+            signature: self.kind.into(),
+            types: Arc::new(ElementTypes::of((self.empty)())),
+            new_machine: self.new_machine,
+            shared: shared.clone(),
+            lease_task: Mutex::default(),
+        };
         LocalReplica {
             state: Box::new(CollectionMember::new(self.kind, shared.clone())),
             preference: (!is_reader).then(|| config.preference()),
             version: config.version,
-            shared: Some((self.id, shared.clone())),
-            on_deleted: Some(Box::new(on_deleted)),
+            contents: Some(self.id),
+            feature: Arc::new(feature),
         }
     }
 
@@ -164,22 +170,11 @@ impl CollectionType {
         config: &CollectionConfig,
         is_reader: bool,
     ) -> Result<(Group, GroupAccess, Arc<MemberShared>), Error> {
-        let replica = self.replica(shared, config, is_reader);
+        let replica = self.replica(id, shared, config, is_reader);
         let group = group.join_with(replica).await?;
-        let shared: Arc<MemberShared> = group
-            .shared()
-            .expect("a member is reused only for the same type");
-        let kind = CollectionKind::of(self.kind.into());
-        if let Some(kind) = kind {
-            group.groups().attach(group.id(), Arc::new(kind));
-        }
-        if kind == Some(CollectionKind::Leases) {
-            lease_expiry::start(&group, id, &shared);
-        }
-        let types = ElementTypes::of((self.empty)());
-        let service = CollectionService::new(types, group.storage(), &shared);
-        let access = GroupAccess::member(&group, Arc::new(service));
-        Ok((group, access, shared))
+        let feature = group.feature_of::<CollectionFeature>();
+        let access = GroupAccess::member(&group, feature.new_service(group.member()));
+        Ok((group, access, feature.shared.clone()))
     }
 }
 

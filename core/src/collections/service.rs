@@ -67,12 +67,12 @@ impl ClientService for CollectionService {
 
 impl CollectionService {
     pub(super) fn new(
-        types: ElementTypes,
+        types: Arc<ElementTypes>,
         storage: GroupStorage,
         shared: &Arc<MemberShared>,
     ) -> Self {
         Self {
-            types: Arc::new(types),
+            types,
             storage,
             shared: Arc::downgrade(shared),
         }

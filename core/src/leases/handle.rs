@@ -16,6 +16,7 @@ use smalti_collections::{AnyKey, AnyValue, Key, Value};
 use super::driver::{LeaseTaskHandle, failure};
 use super::lease::Lease;
 use crate::Network;
+use crate::collections::CollectionFeature;
 use crate::collections::kinds::TypedLeases;
 use crate::collections::{
     CollectionBuilder, CollectionConditions, CollectionName, KeyBounds, MapChange, Reader,
@@ -86,15 +87,11 @@ impl<K: Key, V: Value> Replicated for Leases<K, V> {
             let tasks = builder.network.session_tasks();
             let settings = builder.settings();
             let table = builder.table().writer().await?;
-            let start = |in_use| {
-                tasks.start_leases(
-                    builder.name.id,
-                    table.access.clone(),
-                    settings,
-                    Some(in_use),
-                )
-            };
-            let task = table.group().wrapper(start);
+            let group = table.group();
+            let task = group.feature_of::<CollectionFeature>().lease_task(|| {
+                let in_use = Some(group.closing_guard());
+                tasks.start_leases(builder.name.id, table.access.clone(), settings, in_use)
+            });
             if task.settings != settings {
                 let describe = |Settings { ttl, min_token, .. }| {
                     format!("a TTL of {ttl:?} and the minimum token {min_token}")
@@ -479,7 +476,8 @@ impl<K: Key, V: Value> Leases<K, V> {
     pub async fn leave(&self) -> Result<(), Error> {
         // The node may remain a member, so a later open must not share a closed session. Such an
         // open may also have started the current session after an earlier attempt to leave.
-        let current = self.inner.take_wrapper::<LeaseTaskHandle>();
+        let feature = self.inner.feature_of::<CollectionFeature>();
+        let current = feature.take_lease_task::<LeaseTaskHandle>();
         let close_current = OptionFuture::from(current.as_deref().map(LeaseTaskHandle::close));
         join(self.task.close(), close_current).await;
         self.inner.leave().await

@@ -8,31 +8,19 @@ use smalti_collections::log::{LogControl, LogStats};
 use smalti_consensus::entries::{Commands, CommandsBuilder};
 
 use super::machine::{LogCommand, LogOperation, LogShared};
-use crate::groups::metrics::GroupMetrics;
-use crate::groups::{CommandCodec, ConsumerGroupChange, Groups, Operation, OperationRefused};
+use crate::groups::{CommandCodec, ConsumerGroupChange, OperationRefused};
 use crate::store::events::reader::EventStore;
 
 /// This node's copy of a log, which metrics, operators and clients can access without a handle.
 #[derive(Clone)]
-pub(crate) struct ExportedLog {
+pub(super) struct ExportedLog {
     pub(super) group: GroupId,
     pub(super) shared: Arc<LogShared>,
     pub(super) store: Arc<EventStore>,
 }
 
 impl ExportedLog {
-    /// Returns the log whose group is `group`, if this node has opened it.
-    pub(crate) fn find(groups: &Groups, group: GroupId) -> Option<Arc<Self>> {
-        groups.attachment(group)?.downcast().ok()
-    }
-
-    /// Adds the statistics to the metrics of a group that is a log.
-    pub(crate) fn complete(groups: &Groups, mut metrics: GroupMetrics) -> GroupMetrics {
-        metrics.log = Self::find(groups, metrics.group).map(|log| log.stats());
-        metrics
-    }
-
-    pub(crate) fn stats(&self) -> LogStats {
+    pub(super) fn stats(&self) -> LogStats {
         let status = self.store.status();
         let bytes = self.store.stored_len();
         self.shared
@@ -46,18 +34,12 @@ impl ExportedLog {
     }
 }
 
-/// Returns the command that carries out `operation`, or `None` if it is no command for a log.
-pub(crate) fn operator_command(
-    groups: &Groups,
-    group: GroupId,
-    operation: Operation,
-) -> Result<Option<Commands>, OperationRefused> {
-    let (id, change) = match operation {
-        Operation::SetRetention(retention) => return Ok(Some(retention.command())),
-        Operation::ConsumerGroup { name, change } => (name, change),
-        _ => return Ok(None),
-    };
-    let log = ExportedLog::find(groups, group).ok_or(OperationRefused::UnknownConsumerGroup)?;
+/// Returns the command that carries out an operator's `change` to the consumer group `id`.
+pub(super) fn operator_command(
+    log: &ExportedLog,
+    id: UniqueId,
+    change: ConsumerGroupChange,
+) -> Result<Commands, OperationRefused> {
     let stats = log.stats();
     let mut known = stats.consumer_groups.into_iter();
     let found = known.find(|(name, _)| UniqueId::from(&**name) == id);
@@ -98,5 +80,5 @@ pub(crate) fn operator_command(
     let mut commands = CommandsBuilder::default();
     let written = commands.push_with(|out| LogCommand::encode(&command.into(), out));
     written.expect("a command without a message can always be encoded");
-    Ok(Some(commands.take()))
+    Ok(commands.take())
 }

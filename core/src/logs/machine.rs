@@ -4,7 +4,6 @@
 //! member with another message type therefore neither stops at a message nor erases its unknown
 //! fields.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -150,8 +149,6 @@ pub(super) struct LogShared {
     pub(super) workers: Arc<WorkersSlot>,
     /// Changes with the sessions and the consumer groups, and ends with the member.
     pub(super) changed: watch::Sender<()>,
-    /// Whether the task that maintains the consumer groups has started.
-    pub(super) is_maintained: AtomicBool,
     /// The types against which the member checks the messages of its clients.
     pub(super) message_types: MessageTypes,
 }
@@ -163,7 +160,6 @@ impl Default for LogShared {
             group: OnceLock::new(),
             workers: Arc::default(),
             changed: watch::Sender::new(()),
-            is_maintained: AtomicBool::new(false),
             message_types: MessageTypes::default(),
         }
     }

@@ -2,7 +2,6 @@
 //! member or a client.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use serde::de::DeserializeOwned;
 use smalti_base::Error;
@@ -13,11 +12,11 @@ use smalti_collections::log::{
 
 use super::admin::ExportedLog;
 use super::error::LogError;
+use super::feature::LogFeature;
 use super::fetch::FetchError;
 use super::machine::{LogCommand, LogMachine, LogOperation, LogOutput, LogReply, Message};
-use super::maintenance;
 use super::message_types::MessageType;
-use super::service::{LogQuery, LogService};
+use super::service::LogQuery;
 use super::workers::WorkersSlot;
 use crate::Network;
 use crate::collections::{CollectionConfig, wait_until_joined};
@@ -60,9 +59,9 @@ pub(crate) fn replica(groups: &Groups, config: &CollectionConfig) -> LocalReplic
         preference: Some(config.preference()),
         version: config.version,
         // Only the handles know the type of the messages.
-        shared: Some((ContentType::of::<LogMachine>(), machine.shared.clone())),
+        contents: Some(ContentType::of::<LogMachine>()),
+        feature: Arc::new(LogFeature::new(groups.clone(), machine.shared.clone())),
         state: Box::new(machine),
-        on_deleted: None,
     }
 }
 
@@ -76,26 +75,11 @@ pub(crate) async fn join(
 ) -> Result<JoinedLog, Error> {
     let replica = replica(groups, config);
     let group = group.with_retention(retention).join_with(replica).await?;
-    let log = ExportedLog {
-        group: group.id(),
-        shared: group
-            .shared()
-            .expect("a member is reused only for the same type"),
-        store: group.event_store().clone(),
-    };
-    log.shared.group.get_or_init(|| group.id());
-    // This precedes the service, so that no message of a client passes unchecked.
-    if let Some(message_type) = message_type {
-        log.shared.message_types.add(message_type);
-    }
-    groups.attach(group.id(), Arc::new(log.clone()));
-    if !log.shared.is_maintained.swap(true, Ordering::Relaxed) {
-        let maintenance =
-            maintenance::run(groups.clone(), log.clone(), group.background_commands());
-        groups.tasks().spawn("maintain a log", maintenance);
-    }
-    let service = LogService::new(log.clone(), group.background_commands());
-    let access = GroupAccess::member(&group, Arc::new(service));
+    let service = group
+        .feature_of::<LogFeature>()
+        .open(group.member(), message_type);
+    let log = service.log.clone();
+    let access = GroupAccess::member(&group, service);
     Ok(JoinedLog { group, access, log })
 }
 

@@ -42,6 +42,7 @@ mod admin;
 mod consumer_group;
 mod delivery;
 mod error;
+mod feature;
 mod fetch;
 mod handle;
 mod machine;
@@ -52,7 +53,6 @@ mod outputs;
 mod service;
 mod workers;
 
-pub(crate) use admin::{ExportedLog, operator_command};
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
 pub use error::LogError;

@@ -106,7 +106,7 @@ impl<M: StateMachine> Group<M> {
         let credentials = GroupCredentials::new(self.id());
         let target = (self.groups().clone(), self.name().clone(), credentials);
         OutputConsumerBuilder {
-            local: Some(self.event_store().clone()),
+            local: Some(self.member().events().clone()),
             is_log: false,
             ..OutputConsumerBuilder::new(Ok(target))
         }

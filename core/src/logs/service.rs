@@ -78,7 +78,8 @@ type FixedOffset = [u8; 8];
 
 /// The service of a log's member.
 pub(super) struct LogService {
-    log: ExportedLog,
+    groups: Groups,
+    pub(super) log: ExportedLog,
     commands: CommandSender,
     fetchers: Mutex<Vec<MessageFetcher>>,
     /// The consumer groups for which this member reads the keys of a backlog, or has just failed
@@ -120,8 +121,9 @@ impl ClientService for LogService {
 }
 
 impl LogService {
-    pub(super) fn new(log: ExportedLog, commands: CommandSender) -> Self {
+    pub(super) fn new(groups: Groups, log: ExportedLog, commands: CommandSender) -> Self {
         Self {
+            groups,
             log,
             commands,
             fetchers: Mutex::default(),
@@ -192,7 +194,7 @@ impl LogService {
         };
         let mut bytes = 0;
         for offset in offsets {
-            let fetched = fetcher.fetch(read.groups, &self.log, offset).await;
+            let fetched = fetcher.fetch(&self.groups, &self.log, offset).await;
             if fetched == Err(FetchError::Stopped) {
                 return Err(ServiceError::Unavailable);
             }
@@ -229,7 +231,7 @@ impl LogService {
                 let chore = state.admission(name).filter(|_| may_admit);
                 drop(state);
                 if let Some(chore) = chore {
-                    self.admit(read.groups, name.clone(), chore);
+                    self.admit(name.clone(), chore);
                 }
                 if available != Some(0) {
                     result.push(((name.clone(), *queue), available));
@@ -248,13 +250,13 @@ impl LogService {
     }
 
     /// Provides the keys of a backlog in the background.
-    fn admit(&self, groups: &Groups, name: Arc<str>, chore: LogChore) {
+    fn admit(&self, name: Arc<str>, chore: LogChore) {
         let commands = self.commands.clone();
-        let node = groups.clone();
+        let node = self.groups.clone();
         let log = self.log.clone();
         let admissions = self.admissions.clone();
         admissions.send_modify(|all| all.extend([name.clone()]));
-        groups.tasks().spawn("admit a backlog", async move {
+        self.groups.tasks().spawn("admit a backlog", async move {
             if let Err(error) = run_chore(&node, &log, &commands, &name, chore).await {
                 let log = &commands.name;
                 warn_limited!(node.tasks(), %log, %error, "failed to read the keys of messages; retrying");

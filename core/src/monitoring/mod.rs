@@ -37,7 +37,7 @@ use crate::discovery::cli::lasting_peers;
 use crate::functions::Functions;
 use crate::groups::Groups;
 pub use crate::groups::metrics::{DiskMetrics, GroupMetrics};
-use crate::logs::ExportedLog;
+
 use crate::meters::Histogram;
 pub use crate::meters::{
     Direction, FunctionMetrics, FunctionRole, HistogramSnapshot, Retained, StreamMetrics,
@@ -180,7 +180,10 @@ impl Metrics {
             groups: groups
                 .groups
                 .into_iter()
-                .map(|it| ExportedLog::complete(&self.groups, it))
+                .map(|it| GroupMetrics {
+                    log: self.groups.report(it.group).into_log(),
+                    ..it
+                })
                 .collect(),
             is_joining_groups: groups.is_joining,
             functions: self.functions.metrics(),

@@ -194,7 +194,9 @@ impl Network {
             misfit: None,
         };
         let replica = match contents {
-            HostedType::Collection(collection) => collection.hosted_replica(&host.config),
+            HostedType::Collection(collection) => {
+                collection.hosted_replica(StoreId::from(&*host.prefix), &host.config)
+            }
             HostedType::Log(_) => crate::logs::replica(&host.groups, &host.config),
         };
         host.builder(&host.prefix)?

@@ -1,12 +1,12 @@
 //! The administration handle that all replicated types share.
 
+use std::any::Any;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
 use smalti_base::error::Error;
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::sync::IgnorePoison;
 use smalti_consensus::config::LeadershipPreference;
 use smalti_consensus::driver::{Input, TransferError};
 use smalti_consensus::entries::Retention;
@@ -15,6 +15,7 @@ use smalti_consensus::ids::Generation;
 use super::commands::{SendMode, SendOptions};
 use super::conditions::GroupConditions;
 use super::departure;
+use super::feature::Feature;
 use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::CommandError;
@@ -376,11 +377,12 @@ impl GroupAdmin {
         result
     }
 
-    /// Removes the object that the handles of a higher layer share, so that the next handle creates
-    /// a new one.
-    pub(crate) fn take_wrapper<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        let wrapper = self.membership.data.wrapper.lock().ignore_poison().take();
-        wrapper?.upgrade()?.downcast().ok()
+    /// Returns the feature of the member, which an earlier join may have provided.
+    pub(crate) fn feature_of<T: Feature>(&self) -> Arc<T> {
+        let feature: Arc<dyn Any + Send + Sync> = self.membership.data.feature.clone();
+        feature
+            .downcast()
+            .expect("a member is shared only for the same type")
     }
 
     /// Leaves the group permanently, and deletes this node's copy of its data.

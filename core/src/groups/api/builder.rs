@@ -17,9 +17,9 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 use super::commands::COMMAND_TIMEOUT;
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica};
+use super::machine_service::{self, MachineService, QueryHandler};
 use super::membership::Membership;
 use super::registry::Groups;
-use super::service::{self, MachineService, QueryHandler};
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
 use crate::groups::state::adapter::Adapter;
@@ -149,7 +149,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         M::Query: DeserializeOwned,
         M::QueryResult: Serialize,
     {
-        self.queries = Some(service::answer::<M>);
+        self.queries = Some(machine_service::answer::<M>);
         self.has_lost_queries = false;
         self
     }
@@ -408,13 +408,11 @@ impl<M: StateMachine> GroupBuilder<M> {
         let replica = LocalReplica {
             preference: Some(self.machine.leadership_preference()),
             version: M::VERSION,
-            shared: None,
-            on_deleted: None,
+            contents: None,
+            feature: Arc::new(MachineService(self.queries)),
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
-        let group = Group::new(open(self.options, replica).await?);
-        group.serve_clients(Arc::new(MachineService(self.queries)));
-        Ok(group)
+        open(self.options, replica).await.map(Group::new)
     }
 }
 

@@ -6,7 +6,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
-use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_consensus::application::ReplicatedState;
 use smalti_consensus::config::Config;
@@ -15,9 +14,9 @@ use tracing::Instrument;
 
 use super::admin::GroupAdmin;
 use super::commands::{CommandSender, SendMode, SendOptions};
+use super::local::LocalMember;
 use super::membership::Membership;
 use super::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
-use super::service::ClientService;
 use crate::groups::error::{CommandError, QueryError};
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
@@ -83,9 +82,13 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Returns the storage of the group.
-    pub(crate) fn storage(&self) -> crate::groups::GroupStorage {
-        self.membership.storage.clone()
+    pub(crate) fn member(&self) -> &LocalMember {
+        &self.membership
+    }
+
+    /// Returns a guard that marks this handle and its clones as closed when it is dropped.
+    pub(crate) fn closing_guard(&self) -> ClosingGuard {
+        ClosingGuard(self.membership.clone())
     }
 
     /// Returns the groups of this node.
@@ -102,11 +105,6 @@ impl<M: StateMachine> Group<M> {
     /// Returns the group's name in logs and metrics.
     pub(crate) fn name(&self) -> &Name {
         &self.membership.name
-    }
-
-    /// Returns the events that this member retains.
-    pub(crate) fn event_store(&self) -> &Arc<crate::store::events::reader::EventStore> {
-        self.membership.events()
     }
 
     /// Returns the group's id, which is derived from the group key and the write verifier.
@@ -402,29 +400,6 @@ impl<M: StateMachine> Group<M> {
             .await
     }
 
-    /// Returns the object that all handles of a higher layer share on this node, and creates it if
-    /// none exists. The object must own the guard.
-    pub(crate) fn wrapper<T: Send + Sync + 'static>(
-        &self,
-        create: impl FnOnce(ClosingGuard) -> Arc<T>,
-    ) -> Arc<T> {
-        let mut wrapper = self.membership.data.wrapper.lock().ignore_poison();
-        let shared = wrapper
-            .as_ref()
-            .and_then(|it| it.upgrade()?.downcast().ok());
-        shared.unwrap_or_else(|| {
-            let created = create(ClosingGuard(self.membership.clone()));
-            *wrapper = Some(Arc::<T>::downgrade(&created));
-            created
-        })
-    }
-
-    /// Returns the state that was shared by the join that
-    /// started the member, which may be an earlier one.
-    pub(crate) fn shared<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        self.membership.data.shared.clone()?.downcast().ok()
-    }
-
     /// Waits until the group has ended on this node, after which the node may join it again.
     pub(crate) async fn ended(&self) {
         self.membership.ended().await;
@@ -433,18 +408,6 @@ impl<M: StateMachine> Group<M> {
     /// Returns a sender of commands, which counts as a handle.
     pub(crate) fn commands(&self) -> CommandSender {
         self.membership.commands()
-    }
-
-    /// Returns a sender of commands for a background task, which does not count as a handle.
-    pub(crate) fn background_commands(&self) -> CommandSender {
-        self.membership.background_commands()
-    }
-
-    /// Makes this member a gateway, which answers its clients with `service`.
-    pub(crate) fn serve_clients(&self, service: Arc<dyn ClientService>) {
-        if let Some(joined) = self.groups().members().get_mut(&self.id()) {
-            joined.service = Some((self.membership.inbox.clone(), service));
-        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! The steps of joining a group, independent of the state machine type.
 
-use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
@@ -21,7 +20,8 @@ use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, S
 use tokio::sync::{broadcast, mpsc};
 
 use super::context::GroupsContext;
-use super::local::{LocalMember, MemberData};
+use super::feature::{Feature, MemberData};
+use super::local::LocalMember;
 use super::registry::Groups;
 use super::stored::GroupDescriptor;
 use super::supervision::{Answer, Claim};
@@ -81,12 +81,10 @@ pub(crate) struct LocalReplica {
     pub(crate) preference: Option<LeadershipPreference>,
     /// The application version that this node announces.
     pub(crate) version: u32,
-    /// The type of the contents, and the state that the handles share with `state`. If this is set,
-    /// the join may share a running member with the same type and settings instead of using
-    /// `state`.
-    pub(crate) shared: Option<(ContentType, Arc<dyn Any + Send + Sync>)>,
-    /// Called if the group is deleted, before the status reports that.
-    pub(crate) on_deleted: Option<Box<dyn FnOnce() + Send>>,
+    /// The type of the contents. If this is set, the join may share a running member with the same
+    /// type and settings. It then uses neither `state` nor `feature`.
+    pub(crate) contents: Option<ContentType>,
+    pub(crate) feature: Arc<dyn Feature>,
 }
 
 /// The result of a join. The node may leave the group once it is dropped.
@@ -157,7 +155,7 @@ impl JoinOptions {
                 .family
                 .as_ref()
                 .map(|it| it.group_id(verifier.as_ref())),
-            contents: replica.shared.as_ref().map(|(contents, _)| *contents),
+            contents: replica.contents,
             signature: replica.state.signature(),
             version: replica.version,
             config: self.config.clone(),
@@ -175,7 +173,7 @@ impl JoinOptions {
         group: GroupId,
         access: WriteAccess,
         settings: Arc<MemberSettings>,
-        mut replica: LocalReplica,
+        replica: LocalReplica,
     ) -> Result<(Arc<LocalMember>, MemberData), Error> {
         let (sender, events) = mpsc::unbounded_channel();
         let notices = broadcast::channel(BACKLOG).0;
@@ -192,12 +190,7 @@ impl JoinOptions {
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
         let descriptor =
             GroupDescriptor::new(&self, &member.name, &member.keyring.access, &replica);
-        let data = MemberData {
-            generation_changes: Arc::default(),
-            wrapper: Arc::default(),
-            shared: replica.shared.clone().map(|(_, shared)| shared),
-        };
-        let on_deleted = replica.on_deleted.take();
+        let data = MemberData::new(replica.feature.clone());
         let machine = self.build_machine(group, replica, recovered).await;
         let machine = machine.inspect_err(|error| {
             // No caller receives a host's error, and another attempt would fail in the same way.
@@ -241,7 +234,7 @@ impl JoinOptions {
             notices,
             announcement,
             data: data.clone(),
-            on_deleted,
+
             after_leaving: Incarnation::from_rng(&mut node.rng()),
         };
         if let Some(entry) = self.groups.members().get_mut(&group) {
@@ -252,6 +245,7 @@ impl JoinOptions {
         let worker = Box::new(GroupWorker::new(node.clone(), member.clone(), parts));
         node.tasks
             .spawn("group", run_worker(worker, guard, replaced));
+        data.feature.start(&member);
         Ok((member, data))
     }
 

@@ -1,8 +1,7 @@
 //! The record of one member of this node.
 
-use std::any::Any;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use smalti_base::id::GroupId;
 use smalti_base::time::Instant;
@@ -12,7 +11,6 @@ use tokio::sync::broadcast;
 use super::commands::{COMMAND_TIMEOUT, CommandQueue, CommandSender};
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::status::event::GroupEvent;
-use crate::groups::status::generation_changes::GenerationChanges;
 use crate::groups::supervisor::MemberSettings;
 use crate::groups::worker::inbox::MemberInbox;
 use crate::groups::worker::storage::GroupStorage;
@@ -68,15 +66,4 @@ impl Deref for LocalMember {
     fn deref(&self) -> &CommandQueue {
         &self.inbox.queue
     }
-}
-
-/// The application's data in a member. It can be large, so the node releases it if the member
-/// fails, whereas the [`LocalMember`] stays listed.
-#[derive(Clone)]
-pub(in crate::groups) struct MemberData {
-    pub(in crate::groups) generation_changes: Arc<GenerationChanges>,
-    /// See [`Group::wrapper`](crate::Group::wrapper).
-    pub(super) wrapper: Arc<Mutex<Option<Weak<dyn Any + Send + Sync>>>>,
-    /// The state that a higher layer shares between its handles and its state machine.
-    pub(super) shared: Option<Arc<dyn Any + Send + Sync>>,
 }

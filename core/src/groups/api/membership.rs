@@ -6,8 +6,9 @@ use std::sync::Arc;
 use smalti_base::time::Duration;
 
 use super::commands::{CommandQueue, CommandSender};
+use super::feature::MemberData;
 use super::join::JoinedMember;
-use super::local::{LocalMember, MemberData};
+use super::local::LocalMember;
 use super::registry::Groups;
 use super::supervision::Claim;
 use crate::task::HandleGuard;

@@ -1,12 +1,10 @@
 //! The registry of a node's groups, which tracks their catalog state and shuts them down.
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use rand::SeedableRng;
 use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
@@ -24,7 +22,8 @@ use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
 use super::commands::COMMAND_TIMEOUT;
 use super::context::GroupsContext;
-use super::local::{LocalMember, MemberData};
+use super::feature::{Feature, FeatureReport, InactiveFeature, MemberData};
+use super::local::LocalMember;
 
 use super::readiness::Startup;
 use super::service::ClientService;
@@ -98,15 +97,11 @@ impl std::ops::Deref for GroupsShared {
 /// is retained, so that operators can see the failure.
 pub(in crate::groups) struct MemberEntry {
     pub(super) member: Arc<LocalMember>,
-    /// Set while the worker runs.
+    /// `None` until the worker starts.
     pub(super) data: Option<MemberData>,
     /// Whether the catalog lists another node that holds the group's log. This is the value that
     /// was last reported to the worker.
     pub(super) is_advertised: Option<bool>,
-    /// The state that a higher layer has attached to the group.
-    pub(super) attachment: Option<Arc<dyn Any + Send + Sync>>,
-    /// The member's queue, and the service with which it answers clients.
-    pub(super) service: Option<(MemberInbox, Arc<dyn ClientService>)>,
 }
 
 /// The dependencies and settings of a node's groups.
@@ -327,7 +322,8 @@ impl Groups {
         &self,
         group: GroupId,
     ) -> Option<(MemberInbox, Arc<dyn ClientService>)> {
-        self.members().get(&group)?.service.clone()
+        let member = self.members().get(&group)?.member.clone();
+        Some((member.inbox.clone(), self.feature(group)?.service(&member)?))
     }
 
     /// Returns the event store of each durable group that is running.
@@ -342,24 +338,21 @@ impl Groups {
         stores.collect()
     }
 
-    /// Attaches the state of a higher layer to `group`, until this node leaves the group.
-    pub(crate) fn attach(&self, group: GroupId, attachment: Arc<dyn Any + Send + Sync>) {
-        if let Some(joined) = self.members().get_mut(&group) {
-            joined.attachment = Some(attachment);
-        }
+    fn feature(&self, group: GroupId) -> Option<Arc<dyn Feature>> {
+        Some(self.members().get(&group)?.data.as_ref()?.feature.clone())
     }
 
-    pub(crate) fn attachment(&self, group: GroupId) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.members().get(&group)?.attachment.clone()
+    pub(crate) fn report(&self, group: GroupId) -> FeatureReport {
+        self.feature(group)
+            .map(|it| it.report())
+            .unwrap_or_default()
     }
 
-    /// Runs an admin command, and commits the `commands` that carry it out, if it has any. The
-    /// caller must have authorized the operator.
+    /// Runs an admin command. The caller must have authorized the operator.
     pub(crate) async fn operate(
         &self,
         group: GroupId,
         operation: Operation,
-        commands: Option<smalti_consensus::entries::Commands>,
     ) -> Result<(), OperationRefused> {
         if operation == Operation::Forget {
             // The node's log has the cause of any other error.
@@ -367,6 +360,16 @@ impl Groups {
             let forgotten = self.forget(group).await;
             return forgotten.map_err(|it| refusal(it).unwrap_or(OperationRefused::NotStored));
         }
+        let commands = match operation {
+            Operation::SetRetention(retention) => Some(retention.command()),
+            Operation::ConsumerGroup { name, change } => {
+                let feature = self
+                    .feature(group)
+                    .ok_or(OperationRefused::UnknownConsumerGroup)?;
+                Some(feature.operator_command(name, change)?)
+            }
+            _ => None,
+        };
         let skips = self.dispatch_operation(group, operation)?;
         if let Some(commands) = commands {
             let outcomes = self.submit(group, commands);
@@ -395,7 +398,7 @@ impl Groups {
         let member = self
             .members()
             .get(&group)
-            .filter(|it| it.data.is_some())
+            .filter(|it| it.data.is_some() && it.member.status.borrow().stopped.is_none())
             .map(|it| it.member.clone());
         let member = member.ok_or(OperationRefused::NotAMember)?;
         super::departure::delete(self.context(), &member, COMMAND_TIMEOUT)
@@ -525,8 +528,6 @@ impl Groups {
             member,
             data: None,
             is_advertised: None,
-            attachment: None,
-            service: None,
         };
         self.members().insert(group, entry);
         self.0.added.notify_one();
@@ -535,6 +536,7 @@ impl Groups {
     /// Reports the end of a member, and removes its entry unless it has failed. `failure` is the
     /// ending that an error causes.
     pub(super) fn unregister(&self, group: GroupId, failure: Ending) {
+        let last = MemberData::new(Arc::new(InactiveFeature(self.report(group))));
         let _removed = self.with_supervisor(|supervisor| {
             let mut members = self.members();
             let joined = members.get_mut(&group)?;
@@ -548,10 +550,9 @@ impl Groups {
             };
             supervisor.handle(group, supervisor::Input::Ended(ending));
             if !matches!(ending, Ending::Failed | Ending::Refused) {
-                return members.remove(&group);
+                return Some((members.remove(&group), None));
             }
-            joined.data = None;
-            None
+            Some((None, joined.data.replace(last)))
         });
     }
 

@@ -1,22 +1,15 @@
 //! The checks and the reads that a gateway performs for its clients.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::{Context, Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use smalti_base::time::Duration;
-use smalti_base::{value, wire};
+use smalti_base::wire;
 use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::{MESSAGE_LEN_MAX, ReadAnswer};
 use smalti_consensus::ids::Version;
 
-use super::registry::Groups;
-use crate::groups::state::adapter::Adapter;
-use crate::groups::state::machine::StateMachine;
 use crate::groups::worker::inbox::MemberInbox;
-use crate::groups::worker::query::{self, Consistency};
 use crate::runtime::BoxFuture;
 
 /// The maximum size of one part of a result in bytes, which leaves room for its header.
@@ -124,7 +117,6 @@ pub(in crate::groups) trait RemoteOutput: Send {
 
 /// A read that a member is answering.
 pub(crate) struct ReadContext<'a> {
-    pub(crate) groups: &'a Groups,
     pub(crate) inbox: &'a MemberInbox,
     /// Whether the reader has write access.
     pub(crate) may_write: bool,
@@ -165,58 +157,5 @@ impl ReadContext<'_> {
             ReadOutput::Remote(output) => output.send(part).await?,
         }
         Ok(())
-    }
-}
-
-/// Decodes a query of `M`, runs it, and encodes its result.
-pub(super) type QueryHandler<M> = fn(&M, &[u8]) -> Result<Bytes, String>;
-
-/// The [`QueryHandler`] of a state machine whose queries are serializable.
-pub(super) fn answer<M: StateMachine<Query: DeserializeOwned, QueryResult: Serialize>>(
-    machine: &M,
-    query: &[u8],
-) -> Result<Bytes, String> {
-    let query = value::decode(query).map_err(|error| error.to_string())?;
-    let mut out = BytesMut::new();
-    value::encode(&machine.query(query), &mut out).map_err(|error| error.to_string())?;
-    Ok(out.freeze())
-}
-
-/// The service of an application's state machine.
-pub(super) struct MachineService<M>(pub(super) Option<QueryHandler<M>>);
-
-impl<M: StateMachine> ClientService for MachineService<M> {
-    fn check(&self, command: &[u8], versions: VersionLimit) -> Result<(), CommandRefusal> {
-        let checked = catch_unwind(AssertUnwindSafe(|| Adapter::<M>::check(command, versions)));
-        let panicked = || CommandRefusal::Invalid("decoding the command has panicked".to_owned());
-        checked.unwrap_or_else(|_| Err(panicked()))
-    }
-
-    fn read<'a>(
-        &'a self,
-        query: &'a [u8],
-        read: &'a mut ReadContext<'_>,
-    ) -> BoxFuture<'a, ServiceResult> {
-        Box::pin(async move {
-            let unsupported =
-                || "the member has not called `GroupBuilder::serve_queries`".to_owned();
-            let answer = self.0.ok_or_else(unsupported)?;
-            let query = query.to_vec();
-            // A panic would stop this member, and the client would repeat its query at each other
-            // one. A query cannot change the state, so the member can continue.
-            let query = query::erase(move |it: &Adapter<M>| {
-                let answered = catch_unwind(AssertUnwindSafe(|| answer(&it.machine, &query)));
-                answered.unwrap_or_else(|_| Err("the query has panicked on the gateway".to_owned()))
-            });
-            read.turn().await;
-            let queried = read
-                .inbox
-                .query(Consistency::Weak, Duration::ZERO, query)
-                .await;
-            let queried = queried.map_err(|_| ServiceError::Unavailable)?;
-            let result = queried.result?;
-            read.send(|| result).await?;
-            Ok(queried.version)
-        })
     }
 }

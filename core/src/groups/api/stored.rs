@@ -4,7 +4,7 @@
 //! of the application that lacks the group would cost the group its quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,7 @@ use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::storage::StorageError;
 
 use super::commands::COMMAND_TIMEOUT;
+use super::feature::InactiveFeature;
 use super::join::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use crate::groups::Retention;
@@ -125,8 +126,8 @@ impl GroupDescriptor {
             state: Box::new(PassiveState { signature }),
             preference: Some(self.preference),
             version: 0,
-            shared: None,
-            on_deleted: None,
+            contents: None,
+            feature: Arc::new(InactiveFeature::default()),
         };
         let joined = options.join(replica).await?;
         if self.is_deleted {

@@ -8,7 +8,8 @@ use smalti_base::id::GroupId;
 use smalti_base::sync::IgnorePoison;
 use smalti_consensus::ids::Generation;
 
-use super::local::{LocalMember, MemberData};
+use super::feature::MemberData;
+use super::local::LocalMember;
 use super::registry::{Groups, MemberEntry};
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::supervisor::{
@@ -35,7 +36,7 @@ pub(super) struct Supervision {
 }
 
 /// A request for a member, or a use of it, which ends when this value is dropped.
-pub(super) struct Claim {
+pub(in crate::groups) struct Claim {
     groups: Groups,
     group: GroupId,
     id: ClaimId,

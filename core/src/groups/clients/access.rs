@@ -30,9 +30,8 @@ enum ReadPath {
 }
 
 impl GroupAccess {
-    /// Returns the access of a member, and makes the member a gateway with the same `service`.
+    /// Returns the access of a member, whose reads use `service`.
     pub(crate) fn member(group: &Group, service: Arc<dyn ClientService>) -> Self {
-        group.serve_clients(service.clone());
         Self {
             commands: group.commands(),
             groups: group.groups().clone(),
@@ -82,14 +81,12 @@ impl GroupAccess {
                 ReadPath::Member(inbox, service) => (inbox, service),
                 ReadPath::Client(gateway) => return gateway.read(mode, query.into()).await,
             };
-            let groups = &access.groups;
 
             if mode == ReadMode::Strong {
                 inbox.catch_up(access.commands.command_timeout).await?;
             }
             let output = ReadOutput::Local(Vec::new());
             let mut context = ReadContext {
-                groups,
                 inbox,
                 may_write: true,
                 output,

@@ -581,7 +581,7 @@ impl GatewayStream {
         if let Some(answer) = self.service.read_now(&query).transpose() {
             return self.push_answer(id, answer);
         }
-        let groups = self.groups.clone();
+
         let inbox = self.inbox.clone();
         let service = self.service.clone();
         let mut writer = ResultWriter::new(id, self.paths.clone(), ResultParts::default());
@@ -589,7 +589,6 @@ impl GatewayStream {
         self.spawn(id, async move {
             loop {
                 let mut context = ReadContext {
-                    groups: &groups,
                     inbox: &inbox,
                     may_write,
                     output: ReadOutput::Remote(&mut writer),

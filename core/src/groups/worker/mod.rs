@@ -40,7 +40,8 @@ use self::jobs::Jobs;
 use self::resources::SnapshotNeeds;
 use super::api::commands::Submission;
 use super::api::context::GroupsContext;
-use super::api::local::{LocalMember, MemberData};
+use super::api::feature::MemberData;
+use super::api::local::LocalMember;
 use super::bonds::multiplexer::Outgoing;
 use super::error::{QueryError, Stopped};
 use super::state::guarded::GuardedState;
@@ -81,8 +82,6 @@ pub(super) struct GroupWorkerParts {
     pub(super) notices: broadcast::Sender<GroupEvent>,
     pub(super) announcement: Announcement,
     pub(super) data: MemberData,
-    /// See [`LocalReplica::on_deleted`](super::LocalReplica::on_deleted).
-    pub(super) on_deleted: Option<Box<dyn FnOnce() + Send>>,
     /// The node's incarnation in the group after it has left permanently.
     pub(super) after_leaving: Incarnation,
 }

@@ -31,12 +31,8 @@ impl GroupWorker {
             .set_snapshots(self.member.group, SnapshotNeeds::default());
         let reason = self.reported_reason(reason);
         self.log.stopped(&reason);
-        if let Some(on_deleted) = self
-            .parts
-            .on_deleted
-            .take_if(|_| reason == Stopped::Deleted)
-        {
-            on_deleted();
+        if reason == Stopped::Deleted {
+            self.parts.data.feature.deleted();
         }
         self.leadership.end(observer::Outcome::Ok);
         if !matches!(reason, Stopped::Storage(_)) {
