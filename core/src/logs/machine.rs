@@ -25,7 +25,7 @@ use smalti_consensus::storage::{ChunkReader, RestoreError};
 use super::message_types::MessageTypes;
 use super::workers::WorkersSlot;
 use crate::collections::LOG_KIND;
-use crate::groups::{CommandCodec, ConsensusConfig, push_output, push_refusal};
+use crate::groups::{CommandCodec, push_output, push_refusal};
 use crate::observer::{self, Event, IdAppend, MessageId};
 use crate::watch;
 
@@ -188,28 +188,19 @@ impl LogShared {
     }
 }
 
+#[derive(Default)]
 pub(super) struct LogMachine {
     pub(super) shared: Arc<LogShared>,
     highest_required_version: u32,
-    config: ConsensusConfig,
 }
 
 impl LogMachine {
-    pub(super) fn new(config: ConsensusConfig) -> Self {
-        Self {
-            shared: Arc::default(),
-            highest_required_version: 0,
-            config,
-        }
-    }
-
     fn execute(
         &mut self,
         operation: LogOperation,
         message: &[u8],
         context: ApplyContext,
     ) -> LogOutput {
-        let config = &self.config;
         let mut state = self.shared.state();
         match operation {
             LogOperation::Append {
@@ -220,7 +211,7 @@ impl LogMachine {
                     Some(Deduplication::Id(hash)) => Some(*hash),
                     Some(Deduplication::Sequence(_)) | None => None,
                 };
-                let appended = state.append(config, id, message, context)?;
+                let appended = state.append(id, message, context)?;
                 if let Appended::New(offset) = appended {
                     if let Some(hash) = hash {
                         self.shared.report_id(hash, offset, context);
@@ -231,11 +222,9 @@ impl LogMachine {
                 Ok(LogReply::Appended(appended))
             }
             LogOperation::Control(name, control) => state
-                .control(config, name, control, context)
+                .control(name, control, context)
                 .map(LogReply::Controlled),
-            LogOperation::Work(command) => {
-                Ok(LogReply::Worked(state.work(config, command, context)))
-            }
+            LogOperation::Work(command) => Ok(LogReply::Worked(state.work(command, context))),
         }
     }
 }
@@ -272,7 +261,7 @@ impl ReplicatedState for LogMachine {
     }
 
     fn on_timer(&mut self, context: ApplyContext, id: u64) {
-        self.shared.state().on_timer(&self.config, id, context);
+        self.shared.state().on_timer(id, context);
         self.shared.changed.send_replace(());
     }
 
@@ -283,7 +272,7 @@ impl ReplicatedState for LogMachine {
     fn adds_data(&self) -> fn(&[u8]) -> bool {
         // The copies of dead letters count as data, so that the reserve remains for the commands
         // with which an operator frees a full disk.
-        if mutant!(self.config, DeadLetterUsesReserve) {
+        if mutant!(DeadLetterUsesReserve) {
             return |mut command| {
                 matches!(wire::take(&mut command), Ok(LogOperation::Append { .. }))
             };
@@ -381,7 +370,7 @@ mod tests {
 
     #[test]
     fn malformed_duplicate_and_rejected_commands_have_no_effect() {
-        let mut log = LogMachine::new(ConsensusConfig::default());
+        let mut log = LogMachine::default();
         append(&mut log, 0, 1);
         assert_eq!(log.shared.state().next_sequence("shop"), 1);
         let before = log.freeze().to_chunks(4);
@@ -393,8 +382,8 @@ mod tests {
         assert_eq!(log.freeze().to_chunks(4), before);
     }
 
-    fn assert_only_copies_add_data(config: ConsensusConfig) {
-        let machine = LogMachine::new(config);
+    fn assert_only_copies_add_data((): ()) {
+        let machine = LogMachine::default();
         let adds_data = |control| {
             let command = wire::encode(&LogOperation::Control("workers".into(), control)).unwrap();
             machine.adds_data()(&command)
@@ -405,20 +394,20 @@ mod tests {
 
     #[test]
     fn a_full_disk_admits_acknowledgements_but_no_copies_of_dead_letters() {
-        assert_only_copies_add_data(ConsensusConfig::default());
+        assert_only_copies_add_data(());
         smalti_base::assert_noticed(
             &[(
                 smalti_base::Mutant::DeadLetterUsesReserve,
                 assert_only_copies_add_data,
                 "a copy adds data",
             )],
-            |mutant| ConsensusConfig::default().with_mutant(Some(mutant)),
+            |mutant| smalti_base::Mutant::enable_on_thread(Some(mutant)),
         );
     }
 
     #[test]
     fn a_snapshot_replaces_the_required_version() {
-        let mut log = LogMachine::new(ConsensusConfig::default());
+        let mut log = LogMachine::default();
         append(&mut log, 0, 1);
         append(&mut log, 1, 0);
         let chunks = log.freeze().to_chunks(4).unwrap();

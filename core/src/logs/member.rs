@@ -21,9 +21,9 @@ use super::workers::WorkersSlot;
 use crate::Network;
 use crate::collections::{CollectionConfig, wait_until_joined};
 use crate::groups::{
-    CommandError, CommandSender, ConsensusConfig, ContentType, Executed, Gateway, Group,
-    GroupAccess, GroupBuilder, GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp,
-    QueryError, ReadMode, Retention, decode_parts,
+    CommandError, CommandSender, ContentType, Executed, Gateway, Group, GroupAccess, GroupBuilder,
+    GroupCredentials, GroupStatus, Groups, LocalReplica, NoOp, QueryError, ReadMode, Retention,
+    decode_parts,
 };
 use crate::runtime::BoxFuture;
 use crate::task::{SessionTasks, warn_limited};
@@ -38,7 +38,6 @@ pub(super) struct LogAccess {
     /// The copy of a member.
     pub(super) local: Option<ExportedLog>,
     pub(super) credentials: Arc<GroupCredentials>,
-    pub(super) config: Arc<ConsensusConfig>,
     pub(super) workers: Arc<WorkersSlot>,
     pub(super) sessions: SessionTasks,
     /// See [`CollectionConfig::with_version`].
@@ -54,7 +53,7 @@ pub(crate) struct JoinedLog {
 
 /// Returns the empty replica of a log.
 pub(crate) fn replica(groups: &Groups, config: &CollectionConfig) -> LocalReplica {
-    let machine = LogMachine::new(config.consensus(groups.default_config()));
+    let machine = LogMachine::default();
     LocalReplica {
         preference: Some(config.preference()),
         version: config.version,
@@ -128,7 +127,6 @@ impl LogAccess {
             access: access.clone(),
             local: Some(log.clone()),
             credentials: Arc::new(GroupCredentials::new(group.id())),
-            config: Arc::new(group.config().clone()),
             workers: log.shared.workers.clone(),
             sessions: network.session_tasks().clone(),
             version,
@@ -140,7 +138,6 @@ impl LogAccess {
             access: GroupAccess::client(gateway),
             local: None,
             credentials: Arc::new(gateway.credentials().clone()),
-            config: Arc::new(network.groups().default_config().clone()),
             workers: Arc::default(),
             sessions: network.session_tasks().clone(),
             version,

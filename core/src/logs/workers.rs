@@ -101,12 +101,11 @@ impl ConsumerGuard {
         let is_first = slot.is_none();
         let random = || u64::from_le_bytes(runtime.seed("worker sessions").as_chunks().0[0]);
         let workers = slot.get_or_insert_with(|| {
-            let config = (*log.config).clone();
             let local = log.access.groups.context().local;
             Arc::new(NodeWorkers {
                 runtime: runtime.clone(),
                 state: Mutex::new(WorkersState {
-                    client: WorkerClient::new(config, local, random()),
+                    client: WorkerClient::new(local, random()),
                     generation: None,
                     wakers: BTreeMap::new(),
                 }),

@@ -9,7 +9,6 @@ use smalti_collections::log::{BATCH_MAX, ConsumerSettings, LogControl, LogRefusa
 use smalti_collections::remote::{CollectionReply, ElementTypes, KEY_CANDIDATES_MAX};
 use smalti_collections::{COMMAND_ITEMS_MAX, Collection, CollectionMachine, Command, Response};
 use smalti_consensus::application::{ApplyContext, Effects};
-use smalti_consensus::config::Config;
 use smalti_consensus::ids::{Index, Term};
 
 use crate::collections::kinds::TypedLeases;
@@ -216,17 +215,17 @@ fn log_command(mut message: &[u8]) -> bool {
     let Ok(operation) = wire::take(&mut message) else {
         return false;
     };
-    let config = Config::default();
+
     let effects = Effects::default();
     let context = effects.context(Index(1), Term(1));
     let mut log = LogState::default();
     let join = LogControl::Join(None, ConsumerSettings::default());
-    let joined = log.control(&config, "a".to_owned(), join, context);
+    let joined = log.control("a".to_owned(), join, context);
     joined.expect("an empty log accepts a consumer group");
     match operation {
-        LogOperation::Append { id, .. } => _ = log.append(&config, id, message, context),
-        LogOperation::Control(name, control) => _ = log.control(&config, name, control, context),
-        LogOperation::Work(command) => _ = log.work(&config, command, context),
+        LogOperation::Append { id, .. } => _ = log.append(id, message, context),
+        LogOperation::Control(name, control) => _ = log.control(name, control, context),
+        LogOperation::Work(command) => _ = log.work(command, context),
     }
     true
 }

@@ -26,7 +26,7 @@ use smalti_base::mutant;
 use smalti_base::text::DisplayText;
 use smalti_base::time::{Duration, WallTime};
 use smalti_consensus::application::ApplyContext;
-use smalti_consensus::config::{Config, TIME_MAX};
+use smalti_consensus::config::TIME_MAX;
 
 use super::commands::{
     ClaimRequest, Claimed, ConsumerId, ConsumerSettings, Queue, StoredMessage, UpdateId, to_reason,
@@ -310,10 +310,10 @@ impl ConsumerGroup {
     }
 
     /// Returns the first offset that retention must not remove.
-    pub(super) fn first_needed(&self, config: &Config) -> u64 {
+    pub(super) fn first_needed(&self) -> u64 {
         let mut held = self.held.iter();
         // Safety: the payload of a dead letter would be lost if it were removed before its copy.
-        let first = if mutant!(config, DeadLetterNotHeld) {
+        let first = if mutant!(DeadLetterNotHeld) {
             held.find(|offset| !self.uncopied.contains(offset))
         } else {
             held.next()
@@ -469,13 +469,13 @@ impl ConsumerGroup {
     }
 
     /// Adds the next message. The group must have [room](Self::room).
-    pub(super) fn admit(&mut self, config: &Config, key: Option<MessageKey>) {
+    pub(super) fn admit(&mut self, key: Option<MessageKey>) {
         let is_discarded = (key.as_ref()).is_some_and(|key| self.keys.is_discarded(key, self.next));
         // A consumer group that was moved back can reach its own dead letters.
         if !is_discarded && !self.dead_letters.contains_key(&self.next) {
             // Safety: only one message of a key may be in flight, or a redelivery could overwrite
             // the effect of a later message.
-            self.enqueue(self.next, key.filter(|_| !mutant!(config, KeyOrderIgnored)));
+            self.enqueue(self.next, key.filter(|_| !mutant!(KeyOrderIgnored)));
         }
         self.next += 1;
     }
@@ -494,7 +494,6 @@ impl ConsumerGroup {
     /// The new messages at the offsets `unkeyed` are admitted as they are needed.
     pub(super) fn claim(
         &mut self,
-        config: &Config,
         owner: DeliveryOwner,
         request: &ClaimRequest,
         recipient: Recipient,
@@ -515,12 +514,12 @@ impl ConsumerGroup {
             && self.is_readable(self.next, context)
         {
             let offset = self.next;
-            self.admit(config, None);
+            self.admit(None);
             offsets.extend(self.is_pending(offset).then_some(offset));
         }
         // Liveness: with a steady producer, every claim finds a new message. A suspect message has
         // a lower limit, and needs a batch to itself.
-        let may_share = deferred.limit == limit && !mutant!(config, DeferredNeedsEmptyBatch);
+        let may_share = deferred.limit == limit && !mutant!(DeferredNeedsEmptyBatch);
         if offsets.is_empty() || may_share {
             let room = limit.saturating_sub(offsets.len());
             offsets.extend(deferred.offsets.into_iter().take(room));
@@ -582,22 +581,20 @@ impl ConsumerGroup {
 
     /// Completes the message of a delivery. A late acknowledgement counts too, because the message
     /// has been processed.
-    pub(super) fn acknowledge(&mut self, config: &Config, claimed: Claimed) {
+    pub(super) fn acknowledge(&mut self, claimed: Claimed) {
         let Some(message) = self.messages.get_mut(&claimed.offset) else {
             return;
         };
         let owner = message.owner().map(|it| it.update);
         // Safety: the message must be processed again after a move.
-        if claimed.moves != self.moves
-            && owner != Some(claimed.update)
-            && !mutant!(config, AckSurvivesMove)
+        if claimed.moves != self.moves && owner != Some(claimed.update) && !mutant!(AckSurvivesMove)
         {
             return;
         }
         // Safety: another worker is still processing the message, so the next message of its key
         // must wait.
         let is_redelivered = owner.is_some_and(|it| it != claimed.update);
-        if is_redelivered && message.key.is_some() && !mutant!(config, LateAckReleasesKey) {
+        if is_redelivered && message.key.is_some() && !mutant!(LateAckReleasesKey) {
             message.is_complete = true;
         } else {
             self.complete(claimed.offset);
@@ -617,13 +614,7 @@ impl ConsumerGroup {
     }
 
     /// Ends the delivery of a message that is in flight, without an acknowledgement.
-    pub(super) fn release(
-        &mut self,
-        config: &Config,
-        offset: u64,
-        end: DeliveryEnd<'_>,
-        context: ApplyContext,
-    ) {
+    pub(super) fn release(&mut self, offset: u64, end: DeliveryEnd<'_>, context: ApplyContext) {
         let Some(owner) = self.owner(offset) else {
             return;
         };
@@ -639,15 +630,15 @@ impl ConsumerGroup {
                 // Liveness: a message that crashes its node would otherwise turn the messages that
                 // are in flight with it into dead letters. Most crashes have other causes, and must
                 // not make the redelivery serial.
-                let has_lost_many = message.lost >= limit.min(LOST_MAX).div_ceil(2)
-                    || mutant!(config, FirstLossIsSuspect);
-                message.is_suspect = has_lost_many && !mutant!(config, SuspectsDeliveredTogether);
+                let has_lost_many =
+                    message.lost >= limit.min(LOST_MAX).div_ceil(2) || mutant!(FirstLossIsSuspect);
+                message.is_suspect = has_lost_many && !mutant!(SuspectsDeliveredTogether);
             }
             DeliveryEnd::Failed(..) | DeliveryEnd::Rejected(_) => {}
         }
         // Liveness: a worker that fails fast is always idle, so it would use up any limit on the
         // attempts of valid messages.
-        let counts_failures = self.max_deliveries.is_some() || mutant!(config, FailureCountsAsLoss);
+        let counts_failures = self.max_deliveries.is_some() || mutant!(FailureCountsAsLoss);
         let counted = if counts_failures {
             message.attempts
         } else {
@@ -681,10 +672,10 @@ impl ConsumerGroup {
             DeliveryEnd::Failed(_, None) | DeliveryEnd::Rejected(_) => (backoff, backoff),
         };
         // Liveness: a few messages that always fail would otherwise occupy a worker forever.
-        let is_deferred = attempt >= PREFERRED_ATTEMPTS && !mutant!(config, PoisonPrecedesBacklog);
+        let is_deferred = attempt >= PREFERRED_ATTEMPTS && !mutant!(PoisonPrecedesBacklog);
         message.priority = if is_deferred {
             Priority::Deferred(attempt)
-        } else if mutant!(config, RetryFollowsBacklog) {
+        } else if mutant!(RetryFollowsBacklog) {
             Priority::New
         } else {
             // Liveness: a retry would otherwise wait for a backlog of keys with earlier messages.
@@ -694,11 +685,11 @@ impl ConsumerGroup {
             message.failed_at.clear();
         }
         // Liveness: the leader's workers win every claim, so a sick one would starve the message.
-        if !mutant!(config, FailedNodeNotAvoided) {
+        if !mutant!(FailedNodeNotAvoided) {
             message.failed_at.insert(owner.node);
         }
         // Without a delay, the workers would repeat their attempts throughout an outage.
-        message.stage = if delay.is_zero() || mutant!(config, RetryWithoutBackoff) {
+        message.stage = if delay.is_zero() || mutant!(RetryWithoutBackoff) {
             let until = context.elapsed.saturating_add(head_start);
             Stage::HeadStart { until }
         } else {
@@ -736,12 +727,12 @@ impl ConsumerGroup {
     }
 
     /// Turns a [pending](Self::is_pending) message into a dead letter.
-    pub(super) fn reject(&mut self, config: &Config, offset: u64, context: ApplyContext) {
+    pub(super) fn reject(&mut self, offset: u64, context: ApplyContext) {
         let Some(mut message) = self.take(offset) else {
             return;
         };
         // Safety: the next message of the key must wait while a worker processes this one.
-        if message.owner().is_some() && !mutant!(config, RejectionReleasesKey) {
+        if message.owner().is_some() && !mutant!(RejectionReleasesKey) {
             message.is_rejected = true;
             self.insert(offset, message);
         } else {
@@ -750,13 +741,13 @@ impl ConsumerGroup {
     }
 
     /// Forgets all messages but the dead letters, and continues at `offset`.
-    pub(super) fn move_to(&mut self, config: &Config, offset: u64) {
+    pub(super) fn move_to(&mut self, offset: u64) {
         self.moves += 1;
         self.next = offset;
         self.keys = KeyQueues::default();
         // A requeued dead letter that waits for its key has a copy, or is still held.
         self.copies.retain(|it, _| self.messages.contains_key(it));
-        if !mutant!(config, MoveRetainsRequeued) {
+        if !mutant!(MoveRetainsRequeued) {
             self.held.retain(|it| self.messages.contains_key(it));
         }
         let pending = self.messages.iter();
@@ -765,7 +756,7 @@ impl ConsumerGroup {
             match self.messages.get_mut(&offset) {
                 // Safety: the consumer group drains its deliveries first, or two workers could
                 // process the same key.
-                Some(message) if message.owner().is_some() && !mutant!(config, MoveSkipsDrain) => {
+                Some(message) if message.owner().is_some() && !mutant!(MoveSkipsDrain) => {
                     message.is_complete = true;
                     message.key = None;
                 }
@@ -776,11 +767,11 @@ impl ConsumerGroup {
 
     /// Stores the payload of a dead letter, which then no longer limits the retention. Returns
     /// whether the copy was needed.
-    pub(super) fn store(&mut self, config: &Config, offset: u64, copy: StoredMessage) -> bool {
+    pub(super) fn store(&mut self, offset: u64, copy: StoredMessage) -> bool {
         let is_needed = self.uncopied.remove(&offset);
         if is_needed {
             self.copies.insert(offset, copy);
-            if !mutant!(config, DeadLetterHoldsLog) {
+            if !mutant!(DeadLetterHoldsLog) {
                 self.held.remove(&offset);
             }
         }
@@ -813,7 +804,7 @@ impl ConsumerGroup {
     // ---- The timer ----
 
     /// Ends the deliveries, the backoffs and the head starts whose deadline has passed.
-    pub(super) fn expire(&mut self, config: &Config, context: ApplyContext) {
+    pub(super) fn expire(&mut self, context: ApplyContext) {
         self.armed = None;
         while let Some(&(deadline, offset)) = self.deadlines.first()
             && deadline <= context.elapsed
@@ -821,7 +812,7 @@ impl ConsumerGroup {
             self.deadlines.pop_first();
             if self.owner(offset).is_some() {
                 let end = DeliveryEnd::Lost("the delivery timed out");
-                self.release(config, offset, end, context);
+                self.release(offset, end, context);
             } else if let Some(mut message) = self.take(offset) {
                 message.stage = match message.stage {
                     // Liveness: a timer that fires late must not use up the head start.

@@ -5,7 +5,6 @@ use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::application::ApplyContext;
-use smalti_consensus::config::Config;
 
 /// The maximum number of ids that a log remembers.
 pub(super) const IDS_MAX: usize = 1_000_000;
@@ -39,13 +38,13 @@ struct FirstAppend {
 }
 
 impl FirstAppend {
-    fn has_expired(self, config: &Config, context: ApplyContext) -> bool {
+    fn has_expired(self, context: ApplyContext) -> bool {
         let age = context
             .elapsed
             .saturating_sub(Duration::from_micros(self.at));
         let window = context.retention().duplicate_window;
         // Safety: a retry at any time within the window must not append the message twice.
-        age >= window || (age >= window / 2 && mutant!(config, MessageIdExpiresEarly))
+        age >= window || (age >= window / 2 && mutant!(MessageIdExpiresEarly))
     }
 }
 
@@ -67,10 +66,10 @@ pub(super) struct IdTable {
 
 impl IdTable {
     /// Removes some expired ids. Afterwards, the table is full only if none has expired.
-    pub(super) fn expire(&mut self, config: &Config, context: ApplyContext) {
+    pub(super) fn expire(&mut self, context: ApplyContext) {
         for _ in 0..EXPIRED_PER_APPEND_MAX {
             let oldest = self.records.front().copied();
-            let Some(record) = oldest.filter(|it| it.first.has_expired(config, context)) else {
+            let Some(record) = oldest.filter(|it| it.first.has_expired(context)) else {
                 return;
             };
             self.records.pop_front();
@@ -81,9 +80,9 @@ impl IdTable {
     }
 
     /// Returns the offset of the message with `id`, unless its window has ended.
-    pub(super) fn find(&self, config: &Config, id: IdHash, context: ApplyContext) -> Option<u64> {
+    pub(super) fn find(&self, id: IdHash, context: ApplyContext) -> Option<u64> {
         let first = self.by_id.get(&id)?;
-        (!first.has_expired(config, context)).then_some(first.offset)
+        (!first.has_expired(context)).then_some(first.offset)
     }
 
     pub(super) fn is_full(&self) -> bool {

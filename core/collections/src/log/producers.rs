@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_consensus::application::ApplyContext;
-use smalti_consensus::config::Config;
 
 use super::ids::IdHash;
 
@@ -80,7 +79,7 @@ impl ProducerProgress {
     }
 
     /// Returns whether the log may forget the producer.
-    pub(super) fn has_expired(&self, config: &Config, context: ApplyContext) -> bool {
+    pub(super) fn has_expired(&self, context: ApplyContext) -> bool {
         let is_idle =
             context.elapsed.saturating_sub(self.active_at) >= context.retention().producer_expiry;
         // Safety: a retry of a retained message must still be recognized as a duplicate.
@@ -88,7 +87,7 @@ impl ProducerProgress {
             let last = self.next.checked_sub(1).and_then(|it| self.offset_of(it));
             last.is_some_and(|last| last >= context.first_retained(0))
         };
-        is_idle && (!is_retained() || mutant!(config, RetainedProducerExpires))
+        is_idle && (!is_retained() || mutant!(RetainedProducerExpires))
     }
 
     /// Records the offset of the next message.

@@ -9,7 +9,6 @@ use smalti_base::mutant;
 use smalti_base::text::Name;
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::application::ApplyContext;
-use smalti_consensus::config::Config;
 
 use super::commands::{
     CHORE_LEN_MAX, CONSUMER_GROUPS_MAX, ClaimRequest, Claimant, Claimed, Grant, LogControl,
@@ -79,48 +78,43 @@ impl LogState {
     /// exceeded.
     pub fn append(
         &mut self,
-        config: &Config,
         id: Option<Deduplication>,
         event: &[u8],
         context: ApplyContext,
     ) -> Result<Appended, LogRefusal> {
-        self.ids.expire(config, context);
+        self.ids.expire(context);
         let producer = match &id {
             Some(Deduplication::Sequence(sequence)) => Some(&*sequence.producer),
             Some(Deduplication::Id(_)) | None => None,
         };
-        self.expire_producers(config, producer, context);
+        self.expire_producers(producer, context);
         match id {
-            None => self.emit(config, event, context).map(Appended::New),
-            Some(Deduplication::Id(id)) => self.append_with_id(config, id, event, context),
-            Some(Deduplication::Sequence(it)) => {
-                self.append_in_sequence(config, it, event, context)
-            }
+            None => self.emit(event, context).map(Appended::New),
+            Some(Deduplication::Id(id)) => self.append_with_id(id, event, context),
+            Some(Deduplication::Sequence(it)) => self.append_in_sequence(it, event, context),
         }
     }
 
     fn append_with_id(
         &mut self,
-        config: &Config,
         id: IdHash,
         event: &[u8],
         context: ApplyContext,
     ) -> Result<Appended, LogRefusal> {
-        if let Some(offset) = self.ids.find(config, id, context) {
+        if let Some(offset) = self.ids.find(id, context) {
             return Ok(Appended::Duplicate(Some(offset)));
         }
         // Evicting an id instead would silently shorten the window.
         if self.ids.is_full() {
             return Err(LogRefusal::TooManyIds);
         }
-        let offset = self.emit(config, event, context)?;
+        let offset = self.emit(event, context)?;
         self.ids.insert(id, offset, context);
         Ok(Appended::New(offset))
     }
 
     fn append_in_sequence(
         &mut self,
-        config: &Config,
         ProducerSequence { producer, sequence }: ProducerSequence,
         event: &[u8],
         context: ApplyContext,
@@ -129,9 +123,7 @@ impl LogState {
         let is_full = self.producers.len() >= PRODUCERS_MAX;
         match self.producers.get_mut(&producer) {
             // Safety: the retry of a producer must not append the message twice.
-            Some(progress)
-                if sequence < progress.next && !mutant!(config, ProducerSequenceIgnored) =>
-            {
+            Some(progress) if sequence < progress.next && !mutant!(ProducerSequenceIgnored) => {
                 progress.active_at = context.elapsed;
                 return Ok(Appended::Duplicate(progress.offset_of(sequence)));
             }
@@ -146,7 +138,7 @@ impl LogState {
         if sequence > expected {
             return Err(LogRefusal::OutOfSequence { expected });
         }
-        let offset = self.emit(config, event, context)?;
+        let offset = self.emit(event, context)?;
         let progress = self.producers.entry(producer).or_default();
         progress.push(offset);
         progress.active_at = context.elapsed;
@@ -155,27 +147,21 @@ impl LogState {
 
     /// Periodically forgets the expired producers, except the one that appends. Appends do this
     /// instead of a timer, so that an idle log causes no writes.
-    fn expire_producers(&mut self, config: &Config, name: Option<&str>, context: ApplyContext) {
+    fn expire_producers(&mut self, name: Option<&str>, context: ApplyContext) {
         let before = self.producers.len();
         let needs_room =
             before >= PRODUCERS_MAX && name.is_some_and(|it| !self.producers.contains_key(it));
         if context.elapsed >= self.sweep_at || needs_room {
             self.sweep_at = context.elapsed.saturating_add(SWEEP_INTERVAL);
-            self.producers.retain(|other, progress| {
-                Some(&**other) == name || !progress.has_expired(config, context)
-            });
+            self.producers
+                .retain(|other, progress| Some(&**other) == name || !progress.has_expired(context));
         }
         self.has_expired_producers |= self.producers.len() < before;
     }
 
-    fn emit(
-        &mut self,
-        config: &Config,
-        event: &[u8],
-        context: ApplyContext,
-    ) -> Result<u64, LogRefusal> {
+    fn emit(&mut self, event: &[u8], context: ApplyContext) -> Result<u64, LogRefusal> {
         // Liveness: a dead letter can be copied only if the message fits into a command.
-        if event.len() > MESSAGE_LEN_MAX && !mutant!(config, UncopyableMessageAccepted) {
+        if event.len() > MESSAGE_LEN_MAX && !mutant!(UncopyableMessageAccepted) {
             return Err(LogRefusal::TooLarge);
         }
         let offset = context
@@ -188,7 +174,7 @@ impl LogState {
             let mut spare = self.spare_waiting();
             let groups = self.groups.values_mut();
             for group in groups.filter(|it| it.is_in_use() || it.keys.waiting() == 0) {
-                admit(config, group, self.keyed_until, &mut spare, offset, &keys);
+                admit(group, self.keyed_until, &mut spare, offset, &keys);
             }
             self.keyed_until = offset + 1;
         }
@@ -205,7 +191,6 @@ impl LogState {
     /// exceeded.
     pub fn control(
         &mut self,
-        config: &Config,
         name: String,
         control: LogControl,
         context: ApplyContext,
@@ -235,9 +220,7 @@ impl LogState {
                 self.groups.remove(&name);
             }
             (LogControl::Acknowledge(deliveries), Some(group)) => {
-                deliveries
-                    .into_iter()
-                    .for_each(|it| group.acknowledge(config, it));
+                deliveries.into_iter().for_each(|it| group.acknowledge(it));
             }
             (LogControl::DiscardWaiting(key), Some(group)) => {
                 if !group.keys.is_blocked(&key) {
@@ -247,19 +230,13 @@ impl LogState {
             }
             (LogControl::Retry(claimed, delay), Some(group)) => {
                 let end = DeliveryEnd::Failed("the worker requested a retry", delay);
-                end_delivery(config, group, claimed, end, context);
+                end_delivery(group, claimed, end, context);
             }
             (LogControl::Reject(claimed, reason), Some(group)) => {
-                end_delivery(
-                    config,
-                    group,
-                    claimed,
-                    DeliveryEnd::Rejected(&reason),
-                    context,
-                );
+                end_delivery(group, claimed, DeliveryEnd::Rejected(&reason), context);
             }
             (LogControl::Extend(claimed), Some(group)) => {
-                if !is_in_flight(config, group, claimed) {
+                if !is_in_flight(group, claimed) {
                     return Err(LogRefusal::DeliveryEnded);
                 }
                 group.extend(claimed.offset, context.elapsed);
@@ -269,7 +246,6 @@ impl LogState {
                 let existing = context.next_offset().saturating_sub(first);
                 keys.truncate(existing.try_into().unwrap_or(usize::MAX));
                 admit(
-                    config,
                     group,
                     self.keyed_until,
                     &mut spare,
@@ -283,7 +259,7 @@ impl LogState {
                 for (offset, copy) in copies {
                     let len = copy.event.len();
                     if let Some(total) = copies_len.as_mut().filter(|it| **it < COPIES_LEN_MAX) {
-                        *total += len * usize::from(group.store(config, offset, copy));
+                        *total += len * usize::from(group.store(offset, copy));
                     }
                 }
             }
@@ -297,7 +273,7 @@ impl LogState {
                 if !group.is_pending(offset) {
                     return Err(LogRefusal::NotPending);
                 }
-                group.reject(config, offset, context);
+                group.reject(offset, context);
             }
             (LogControl::Move(offset), Some(group)) => {
                 let first = context.first_retained(0);
@@ -305,40 +281,35 @@ impl LogState {
                 if !(first..=end).contains(&offset) {
                     return Err(LogRefusal::OffsetOutOfRange { first, end });
                 }
-                group.move_to(config, offset);
+                group.move_to(offset);
             }
         }
-        self.finish(config, context);
+        self.finish(context);
         Ok(count)
     }
 
     /// Sets the timers and the first offset that retention must not remove.
-    fn finish(&mut self, config: &Config, context: ApplyContext) {
+    fn finish(&mut self, context: ApplyContext) {
         self.groups
             .values_mut()
             .for_each(|group| group.arm(context));
-        context.retain_from(self.groups.values().map(|it| it.first_needed(config)).min());
+        context.retain_from(self.groups.values().map(|it| it.first_needed()).min());
     }
 
     /// Ends the deliveries and backoffs that are due in the consumer group with the timer `id`.
-    pub fn on_timer(&mut self, config: &Config, id: u64, context: ApplyContext) {
+    pub fn on_timer(&mut self, id: u64, context: ApplyContext) {
         if let Some(group) = self.groups.values_mut().find(|group| group.timer == id) {
-            group.expire(config, context);
+            group.expire(context);
         }
-        self.finish(config, context);
+        self.finish(context);
     }
 
     // ---- Workers ----
 
     /// Applies a command of a node's workers.
-    pub fn work(
-        &mut self,
-        config: &Config,
-        command: WorkerCommand,
-        context: ApplyContext,
-    ) -> WorkerReply {
+    pub fn work(&mut self, command: WorkerCommand, context: ApplyContext) -> WorkerReply {
         let reply = match command.0 {
-            WorkerOperation::Update(update) => self.update(config, update, context),
+            WorkerOperation::Update(update) => self.update(update, context),
             WorkerOperation::Expire(sessions) => {
                 for (id, sequence) in sessions {
                     let is_due = self
@@ -347,25 +318,20 @@ impl LogState {
                         .is_some_and(|it| it.may_expire(sequence));
                     // Liveness: the messages and their keys would otherwise wait for their
                     // timeouts.
-                    if is_due && !mutant!(config, DeliveryOutlivesSession) {
+                    if is_due && !mutant!(DeliveryOutlivesSession) {
                         let end = DeliveryEnd::Lost("the worker's node failed or was unreachable");
-                        self.release_all(config, id, end, context, |_| true);
+                        self.release_all(id, end, context, |_| true);
                         self.sessions.remove(&id);
                     }
                 }
                 None
             }
         };
-        self.finish(config, context);
+        self.finish(context);
         reply.unwrap_or_default()
     }
 
-    fn update(
-        &mut self,
-        config: &Config,
-        update: WorkerUpdate,
-        context: ApplyContext,
-    ) -> Option<WorkerReply> {
+    fn update(&mut self, update: WorkerUpdate, context: ApplyContext) -> Option<WorkerReply> {
         let WorkerUpdate {
             renewal,
             releases,
@@ -387,41 +353,41 @@ impl LogState {
             }
         };
         // If unreceived deliveries counted as attempts, rollouts would use up a limit on them.
-        let unreceived = returned(mutant!(config, UnreceivedDeliveryCounted));
+        let unreceived = returned(mutant!(UnreceivedDeliveryCounted));
         for release in releases {
             match release {
                 Release::Unreceived(name, deliveries) => {
                     if let Some(group) = self.groups.get_mut(&*name) {
                         for claimed in deliveries {
-                            end_delivery(config, group, claimed, unreceived, context);
+                            end_delivery(group, claimed, unreceived, context);
                         }
                     }
                 }
                 Release::Unreadable(name, claimed, reason) => {
                     if let Some(group) = self.groups.get_mut(&*name) {
-                        group.unreadable += u64::from(is_in_flight(config, group, claimed));
+                        group.unreadable += u64::from(is_in_flight(group, claimed));
                         let end = DeliveryEnd::Failed(&reason, None);
-                        end_delivery(config, group, claimed, end, context);
+                        end_delivery(group, claimed, end, context);
                     }
                 }
                 Release::Unanswered(sequence) => {
                     let is_lost = |it: DeliveryOwner| it.update.sequence == sequence;
-                    self.release_all(config, session, unreceived, context, is_lost);
+                    self.release_all(session, unreceived, context, is_lost);
                 }
                 Release::Abandoned(consumer) => {
                     let is_own = |it: DeliveryOwner| it.consumer == consumer;
                     let end = DeliveryEnd::Failed("the worker was dropped", None);
-                    self.release_all(config, session, end, context, is_own);
+                    self.release_all(session, end, context, is_own);
                 }
             }
         }
         let update = UpdateId { session, sequence };
-        let grant = |request| self.grant(config, update, node, &request, context);
+        let grant = |request| self.grant(update, node, &request, context);
         let grants = requests.into_iter().map(grant).collect();
         if renewal.closes {
             // A graceful shutdown is not a failure of the message, so it counts no attempt.
-            let end = returned(mutant!(config, ShutdownCountsAttempt));
-            self.release_all(config, session, end, context, |_| true);
+            let end = returned(mutant!(ShutdownCountsAttempt));
+            self.release_all(session, end, context, |_| true);
         }
         let holds_delivery = |group: &ConsumerGroup| {
             let mut owned = QUEUES.iter().flat_map(|it| group.owned_by(session, *it));
@@ -436,7 +402,6 @@ impl LogState {
 
     fn grant(
         &mut self,
-        config: &Config,
         update: UpdateId,
         node: PeerId,
         request: &ClaimRequest,
@@ -461,7 +426,7 @@ impl LogState {
         };
         let unkeyed = self.keyed_until..context.next_offset();
         Grant::Messages {
-            messages: group.claim(config, owner, request, recipient, unkeyed, context),
+            messages: group.claim(owner, request, recipient, unkeyed, context),
             ack_timeout: group.ack_timeout,
             moves: group.moves,
         }
@@ -476,7 +441,6 @@ impl LogState {
     /// Ends the deliveries of a session whose owner satisfies `is_affected`.
     fn release_all(
         &mut self,
-        config: &Config,
         session: SessionId,
         end: DeliveryEnd<'_>,
         context: ApplyContext,
@@ -488,7 +452,7 @@ impl LogState {
                 .flat_map(|it| group.owned_by(session, it));
             let owned = owned.filter(|offset| group.owner(*offset).is_some_and(&is_affected));
             for offset in owned.collect::<Vec<_>>() {
-                group.release(config, offset, end, context);
+                group.release(offset, end, context);
             }
         }
     }
@@ -661,7 +625,6 @@ fn room_for_keys(group: &ConsumerGroup, spare: u64) -> u64 {
 /// Admits the messages up to the end of `keys`, which start at the offset `first`, while the group
 /// has room. The messages from `keyed_until` up to `first` have no key.
 fn admit(
-    config: &Config,
     group: &mut ConsumerGroup,
     keyed_until: u64,
     spare: &mut u64,
@@ -677,7 +640,7 @@ fn admit(
         };
         let Some(key) = key else { break };
         let before = group.keys.waiting();
-        group.admit(config, key);
+        group.admit(key);
         *spare = spare.saturating_sub(group.keys.waiting() - before);
     }
     group.keys.advance(group.next);
@@ -696,20 +659,19 @@ fn for_dead_letters(
 
 /// Ends a delivery, unless it has already ended.
 fn end_delivery(
-    config: &Config,
     group: &mut ConsumerGroup,
     claimed: Claimed,
     end: DeliveryEnd<'_>,
     context: ApplyContext,
 ) {
-    if is_in_flight(config, group, claimed) {
-        group.release(config, claimed.offset, end, context);
+    if is_in_flight(group, claimed) {
+        group.release(claimed.offset, end, context);
     }
 }
 
-fn is_in_flight(config: &Config, group: &ConsumerGroup, claimed: Claimed) -> bool {
+fn is_in_flight(group: &ConsumerGroup, claimed: Claimed) -> bool {
     // A slow member must not end the later delivery to another member, which would use up one of
     // the message's deliveries.
     let owner = group.owner(claimed.offset);
-    owner.is_some_and(|it| it.update == claimed.update || mutant!(config, StaleRetryAccepted))
+    owner.is_some_and(|it| it.update == claimed.update || mutant!(StaleRetryAccepted))
 }

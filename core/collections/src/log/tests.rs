@@ -12,7 +12,6 @@ use smalti_base::id::PeerId;
 use smalti_base::time::{Duration, Instant, WallTime};
 use smalti_base::{Mutant, MutantTest, assert_noticed, wire};
 use smalti_consensus::application::{ApplyContext, Effects};
-use smalti_consensus::config::Config;
 use smalti_consensus::entries::{COMMAND_LEN_MAX, Retention};
 use smalti_consensus::ids::{Index, Term};
 
@@ -28,7 +27,6 @@ type TestWorker = (usize, ConsumerId);
 
 /// A log with a consumer group and three nodes, whose commands commit immediately.
 struct TestLog {
-    config: Config,
     state: LogState,
     effects: Effects,
     nodes: Vec<WorkerClient<()>>,
@@ -48,18 +46,11 @@ fn transcoded<T: serde::Serialize + serde::de::DeserializeOwned>(message: &T) ->
 
 impl TestLog {
     fn new(mutant: Option<Mutant>) -> Self {
-        let config = Config::default().with_mutant(mutant);
-        let node = |it| {
-            WorkerClient::new(
-                config.clone(),
-                PeerId::from_bytes([it; 32]),
-                u64::from(it) << 32,
-            )
-        };
+        Mutant::enable_on_thread(mutant);
+        let node = |it| WorkerClient::new(PeerId::from_bytes([it; 32]), u64::from(it) << 32);
         let mut log = Self {
             nodes: (0..3).map(node).collect(),
             expiry: SessionExpiry::default(),
-            config,
             state: LogState::default(),
             effects: Effects::default(),
             now: Instant::ZERO,
@@ -81,12 +72,8 @@ impl TestLog {
     }
 
     fn control(&mut self, control: LogControl) -> Result<u64, LogRefusal> {
-        self.state.control(
-            &self.config,
-            GROUP.to_owned(),
-            control,
-            context(&self.effects),
-        )
+        self.state
+            .control(GROUP.to_owned(), control, context(&self.effects))
     }
 
     /// Appends one message for each character, which is its key. A dot is a message without a key.
@@ -96,9 +83,7 @@ impl TestLog {
             let prefix = (key != *b".").then(|| key_prefix(&key));
             let event = Vec::from_iter(prefix.into_iter().flatten().chain([0]));
             let context = context(&self.effects);
-            self.state
-                .append(&self.config, None, &event, context)
-                .unwrap();
+            self.state.append(None, &event, context).unwrap();
             self.events.push(event.into());
         }
     }
@@ -127,9 +112,7 @@ impl TestLog {
             self.nodes[node].observe((group, queue), available);
         }
         let command = transcoded(&self.nodes[node].poll_command(now)?);
-        let reply = self
-            .state
-            .work(&self.config, command, context(&self.effects));
+        let reply = self.state.work(command, context(&self.effects));
         Some(transcoded(&reply))
     }
 
@@ -141,8 +124,7 @@ impl TestLog {
         }
         self.state.observe(self.now, true, &mut self.expiry);
         let expired = WorkerCommand::expire(self.expiry.take_expired(self.now, true));
-        self.state
-            .work(&self.config, expired, context(&self.effects));
+        self.state.work(expired, context(&self.effects));
     }
 
     fn run(&mut self, duration: Duration) {
@@ -150,8 +132,7 @@ impl TestLog {
             self.now += STEP;
             self.effects.advance(STEP);
             while let Some(id) = self.effects.pop_due_timer() {
-                self.state
-                    .on_timer(&self.config, id, context(&self.effects));
+                self.state.on_timer(id, context(&self.effects));
             }
             self.settle();
         }
@@ -196,7 +177,7 @@ impl TestLog {
         let random = self.now.as_nanos() + (7 << 40);
         let mut id = [9; 32];
         id[..8].copy_from_slice(&random.to_le_bytes());
-        self.nodes[node] = WorkerClient::new(self.config.clone(), PeerId::from_bytes(id), random);
+        self.nodes[node] = WorkerClient::new(PeerId::from_bytes(id), random);
     }
 
     fn status(&self) -> ConsumerStatus {
@@ -430,7 +411,7 @@ fn the_copy_of_the_largest_message_fits_into_a_command(mut log: TestLog) {
     let is_accepted = |len: &usize| {
         let appended = log
             .state
-            .append(&log.config, None, &vec![0; *len], context(&log.effects));
+            .append(None, &vec![0; *len], context(&log.effects));
         appended.is_ok()
     };
     let mut lengths = [0, 16, 1_023, 1_024]
@@ -456,7 +437,6 @@ fn a_node_holds_one_suspect_message_of_all_consumer_groups() {
     log.configure(settings);
     log.state
         .control(
-            &log.config,
             "others".to_owned(),
             LogControl::Join(None, settings),
             context(&log.effects),

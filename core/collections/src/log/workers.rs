@@ -10,7 +10,6 @@ use std::sync::Arc;
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
-use smalti_consensus::config::Config;
 
 use super::commands::{
     BATCH_MAX, CLAIMS_MAX, ClaimRequest, Claimant, Claimed, ConsumerId, Grant, QUEUES_MAX, Queue,
@@ -108,7 +107,6 @@ struct LocalConsumer<E> {
 /// The consumers of one log on one node. `E` is the type of the driver's errors.
 #[derive(Debug)]
 pub struct WorkerClient<E> {
-    config: Config,
     local: PeerId,
     session: SessionKeeper,
     /// The opening of the session, until an update has succeeded.
@@ -131,9 +129,8 @@ pub struct WorkerClient<E> {
 impl<E: Clone> WorkerClient<E> {
     /// Creates a client, whose session identifiers are derived from `random`.
     #[must_use]
-    pub fn new(config: Config, local: PeerId, random: u64) -> Self {
+    pub fn new(local: PeerId, random: u64) -> Self {
         Self {
-            config,
             local,
             session: SessionKeeper::new(local, SESSION_TTL, random),
             opens: None,
@@ -200,7 +197,7 @@ impl<E: Clone> WorkerClient<E> {
             return Err(WorkerFailure::Driver(error.clone()));
         }
         // Safety: after a pause of this process, the session may have expired.
-        if now >= self.session.deadline.monotonic && !mutant!(self.config, PausedWorkerReceives) {
+        if now >= self.session.deadline.monotonic && !mutant!(PausedWorkerReceives) {
             self.return_unreceived(id);
         }
         let Some(consumer) = self.consumers.get_mut(&id) else {
@@ -252,7 +249,7 @@ impl<E: Clone> WorkerClient<E> {
         if delivery.has_lapsed
             && !delivery.is_decided
             && let Some(consumer) = self.consumers.get(&delivery.consumer)
-            && !mutant!(self.config, LapsedDeliveryKept)
+            && !mutant!(LapsedDeliveryKept)
         {
             let claimed = vec![delivery.granted.claimed];
             self.releases
@@ -404,10 +401,7 @@ impl<E: Clone> WorkerClient<E> {
     /// Returns the next time at which the client must be polled.
     #[must_use]
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let times = self
-            .consumers
-            .values()
-            .map(|it| it.next_return(&self.config));
+        let times = self.consumers.values().map(|it| it.next_return());
         let times = times.chain([self.session.poll_timeout(now)]).flatten();
         times.filter(|at| *at > now).min()
     }
@@ -506,7 +500,7 @@ impl<E: Clone> WorkerClient<E> {
         // Liveness: the messages and their keys would otherwise wait for their timeouts.
         if let Some(consumer) = self.consumers.get_mut(&id)
             && !consumer.granted.is_empty()
-            && !mutant!(self.config, CancelledDeliveryKept)
+            && !mutant!(CancelledDeliveryKept)
         {
             let deliveries = consumer.granted.drain(..).map(|it| it.claimed).collect();
             self.releases
@@ -519,7 +513,7 @@ impl<E: Clone> WorkerClient<E> {
         let due = self
             .consumers
             .iter()
-            .filter(|(_, it)| it.next_return(&self.config).is_some_and(|at| at <= now));
+            .filter(|(_, it)| it.next_return().is_some_and(|at| at <= now));
         for id in Vec::from_iter(due.map(|(id, _)| *id)) {
             self.return_unreceived(id);
             let mut requests = self.in_flight.iter().flat_map(|(_, it)| &it.requests);
@@ -588,13 +582,13 @@ impl<E: Clone> WorkerClient<E> {
 impl<E> LocalConsumer<E> {
     /// Returns when the unreceived messages return. If their node cannot read them, that happens
     /// before their timeout, which would count as an attempt.
-    fn next_return(&self, config: &Config) -> Option<Instant> {
+    fn next_return(&self) -> Option<Instant> {
         let late = self
             .granted
             .front()
             .map(|it| it.deadline - it.ack_timeout / 4);
         self.returns_at
-            .or(late.filter(|_| !mutant!(config, UnreadableMessageKept)))
+            .or(late.filter(|_| !mutant!(UnreadableMessageKept)))
     }
 
     fn is_waiting(&self) -> bool {

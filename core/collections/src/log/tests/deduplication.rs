@@ -9,14 +9,12 @@ impl TestLog {
             producer,
             sequence,
         }));
-        self.state
-            .append(&self.config, id, &[0], context(&self.effects))
+        self.state.append(id, &[0], context(&self.effects))
     }
 
     fn append_with_id(&mut self, id: u64) -> Result<Appended, LogRefusal> {
         let id = Some(Deduplication::Id(IdHash::of(&id.to_le_bytes())));
-        self.state
-            .append(&self.config, id, &[0], context(&self.effects))
+        self.state.append(id, &[0], context(&self.effects))
     }
 }
 

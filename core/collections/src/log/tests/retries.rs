@@ -196,9 +196,5 @@ fn the_rules_for_retries_hold() {
 
 #[test]
 fn deliberate_bugs_are_detected() {
-    assert_noticed(&RULES, |mutant| {
-        // The queries of the state have no configuration.
-        Mutant::enable_on_thread(Some(mutant));
-        TestLog::new(None)
-    });
+    assert_noticed(&RULES, |mutant| TestLog::new(Some(mutant)));
 }

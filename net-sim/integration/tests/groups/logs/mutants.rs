@@ -10,6 +10,8 @@ use super::{
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig), expected: &'static str) {
     assert_noticed(&[(mutant, test, expected)], |mutant| {
+        // The log and the selection of members have no configuration.
+        Mutant::enable_on_thread(Some(mutant));
         ConsensusConfig::default().with_mutant(Some(mutant))
     });
 }
@@ -114,8 +116,6 @@ fn read_error_is_damage() {
 
 #[test]
 fn hanging_source_retained() {
-    // The selection of members has no configuration.
-    Mutant::enable_on_thread(Some(Mutant::HangingSourceRetained));
     assert_detected(
         Mutant::HangingSourceRetained,
         failover::assert_hanging_source_is_replaced,
