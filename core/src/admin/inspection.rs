@@ -21,7 +21,7 @@ use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::NAME_LEN_MAX;
 use crate::groups::metrics::{DiskMetrics, GroupMetrics};
-use crate::groups::{Conflict, Groups, Unavailable, Waiting};
+use crate::groups::{Conflict, Groups, ListedMember, Unavailable, Waiting};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::{Streams, SubscriptionRefusal};
 
@@ -248,8 +248,12 @@ fn decode_missing<'de, D: serde::Deserializer<'de>>(
 impl GroupReport {
     fn new(metrics: GroupMetrics, groups: &Groups) -> Self {
         let status = metrics.status;
-        let keyring = groups.keyring(metrics.group);
-        let contents = groups.report(metrics.group);
+        let member = groups.find(metrics.group);
+        let contents = member
+            .as_ref()
+            .map(ListedMember::report)
+            .unwrap_or_default();
+        let events = member.as_ref().and_then(|it| it.event_store.get());
         Self {
             group: metrics.group,
             name: truncate_name(&metrics.name),
@@ -268,12 +272,12 @@ impl GroupReport {
             is_passive: status.flags.is_passive,
             replicas: status.replicas,
             is_under_replicated: metrics.is_under_replicated,
-            retention: groups.retention(metrics.group),
+            retention: events.map(|it| it.status().retention).unwrap_or_default(),
             collection: CollectionKind::reported(&contents),
             log: contents.into_log(),
             unavailable: metrics.unavailable,
             diverged_at: status.diverged_at,
-            requires_tickets: keyring.is_some_and(|it| it.gate.is_some()),
+            requires_tickets: member.is_some_and(|it| it.keyring.gate.is_some()),
         }
     }
 

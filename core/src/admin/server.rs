@@ -161,7 +161,10 @@ impl AdminResponder {
     async fn send_backup(&mut self, group: GroupId) -> Result<(), LinkError> {
         let groups = &self.node.groups;
         // A named operator needs no ticket.
-        let keyring = groups.keyring(group).filter(|_| self.operators.is_none());
+        let keyring = groups
+            .find(group)
+            .map(|it| it.keyring.clone())
+            .filter(|_| self.operators.is_none());
         let gate = keyring.and_then(|it| it.gate);
         let peer = self.link.peer();
         let (mut writer, reader) = pipe();
@@ -241,7 +244,7 @@ async fn authorize(
     if operators.is_some_and(|named| !named.contains(&peer)) {
         return Err(OperationRefused::NotAnOperator);
     }
-    let keyring = groups.keyring(request.group);
+    let keyring = groups.find(request.group).map(|it| it.keyring.clone());
     // Only `forget` applies to a group that the node stores without running it.
     let is_applicable = keyring.is_some() || request.command == Command::Operate(Operation::Forget);
     let required = groups.writer_requirements(request.group);

@@ -94,6 +94,7 @@ pub(crate) use api::service::{
     ClientService, ClientWatches, CommandRefusal, ReadContext, ServiceError, ServiceResult,
     WatchEvent,
 };
+pub(crate) use api::table::ListedMember;
 pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub use clients::{Gateway, GroupClient};
 pub(crate) use clients::{GroupAccess, MemberVerifier, WatchSlot, decode_parts};

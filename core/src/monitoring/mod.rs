@@ -181,7 +181,10 @@ impl Metrics {
                 .groups
                 .into_iter()
                 .map(|it| GroupMetrics {
-                    log: self.groups.report(it.group).into_log(),
+                    log: self
+                        .groups
+                        .find(it.group)
+                        .and_then(|it| it.report().into_log()),
                     ..it
                 })
                 .collect(),

@@ -149,7 +149,8 @@ impl Network {
     pub async fn list_groups(&self) -> Vec<ListedGroup> {
         let groups = self.groups();
         let members = groups.members_by_group(&self.discovery().catalog());
-        let mut names = Names::from_iter(groups.names());
+        let mut names =
+            Names::from_iter(groups.list().iter().map(|it| (it.group, it.name.clone())));
         for attempt in 0..REFUTATIONS_MAX {
             let mut requests: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
             for (group, peers) in members.iter().filter(|it| !names.contains_key(it.0)) {
@@ -367,8 +368,13 @@ impl GroupHost {
     /// Learns the names of this node's own groups, and forgets the groups that have disappeared.
     fn learn_local_names(&mut self, local: PeerId, members: &BTreeMap<GroupId, Vec<PeerId>>) {
         let dormant = self.groups.dormant_groups().into_iter();
-        let mut own: BTreeMap<_, _> = dormant.map(|(group, (name, _))| (group, name)).collect();
-        own.extend(self.groups.names());
+        let mut own: BTreeMap<_, _> = dormant.map(|(group, it)| (group, it.name)).collect();
+        own.extend(
+            self.groups
+                .list()
+                .iter()
+                .map(|it| (it.group, it.name.clone())),
+        );
         let exists = |group: &GroupId| own.contains_key(group) || members.contains_key(group);
         self.hosted.retain(|group, _| exists(group));
         self.refutations.retain(|group, _| exists(group));

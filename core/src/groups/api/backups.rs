@@ -58,7 +58,10 @@ impl Groups {
     ) -> Result<BackupInfo, BackupError> {
         let runtime = self.0.tasks.runtime();
         let taken = runtime.wall();
-        let store = self.event_store(group).ok_or(BackupError::NotAMember)?;
+        let store = self
+            .find(group)
+            .and_then(|it| it.event_store.get().cloned())
+            .ok_or(BackupError::NotAMember)?;
         let pin = EventPin {
             groups: self,
             group,
@@ -66,7 +69,7 @@ impl Groups {
             store,
         };
         // A sealed generation rejects strong reads, but its state no longer changes.
-        let consistency = match self.status_of(group) {
+        let consistency = match self.find(group).and_then(|it| it.live_status()) {
             Some(status) if status.is_sealed() => Consistency::Weak,
             _ => Consistency::Strong,
         };
@@ -139,7 +142,9 @@ impl Groups {
         group: GroupId,
         mut backup: Backup<'_>,
     ) -> Result<Version, BackupError> {
-        self.status_of(group).ok_or(BackupError::NotAMember)?;
+        self.find(group)
+            .and_then(|it| it.live_status())
+            .ok_or(BackupError::NotAMember)?;
         let mut state = Vec::new();
         let mut record = backup.next().await?;
         while let BackupRecord::Chunk(chunk) = record {
@@ -181,9 +186,8 @@ impl Groups {
         }
         steps.wait_until_at_most(0).await?;
         let counts_age = self
-            .members()
-            .get(&group)
-            .is_some_and(|it| it.member.settings.counts_downtime);
+            .find(group)
+            .is_some_and(|it| it.settings.counts_downtime);
         let put = self.send(
             group,
             &RestoreStep::Commit {
@@ -259,8 +263,7 @@ impl Groups {
         group: GroupId,
         commands: smalti_consensus::entries::Commands,
     ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
-        let queue = self.members().get(&group)?.member.inbox.queue.clone();
-        queue.submit_for_operator(commands)
+        self.find(group)?.submit_for_operator(commands)
     }
 
     /// Runs `read` on the group's state, and returns the group's name with the result.
@@ -271,7 +274,8 @@ impl Groups {
         timeout: Duration,
         read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
     ) -> Result<(Name, R), BackupError> {
-        if self.is_passive(group) {
+        let member = self.find(group).ok_or(BackupError::NotAMember)?;
+        if member.is_passive {
             return Err(BackupError::Unavailable(
                 OperationRefused::Passive.to_string().into(),
             ));
@@ -286,7 +290,8 @@ impl Groups {
             consistency,
             timeout,
         };
-        let name = self.send_event(group, event);
+        let name = member.inbox.send(event).then(|| member.name.clone());
+        drop(member);
         let name = name.ok_or(BackupError::NotAMember)?;
         let answer = answer.await;
         let answer = answer.unwrap_or_else(|_| Err(QueryError::Stopped(Stopped::ShutDown).into()));

@@ -1,6 +1,5 @@
 //! The builder that configures and joins a group.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -14,7 +13,6 @@ use smalti_consensus::config::{Config, Storage};
 use smalti_consensus::ids::Position;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
-use super::commands::COMMAND_TIMEOUT;
 use super::handle::Group;
 use super::join::{JoinOptions, LocalReplica};
 use super::machine_service::{self, MachineService, QueryHandler};
@@ -68,27 +66,8 @@ impl Groups {
     /// # Ok(()) }
     /// ```
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
-        let key = key.into();
         GroupBuilder {
-            options: JoinOptions {
-                groups: self.clone(),
-                name: key.name().map(Name::from),
-                key,
-                family: None,
-                write_key: None,
-                write_verifier: None,
-                persists_write_key: false,
-                joiner: Joiner::Application,
-                config: self.default_config().clone(),
-                requested_storage: None,
-                retention: Retention::default(),
-                counts_downtime: false,
-                discards_on_conflict: false,
-                join_only: false,
-                command_timeout: COMMAND_TIMEOUT,
-                validators: Validators::default(),
-                skipped: BTreeSet::new(),
-            },
+            options: JoinOptions::new(self.clone(), key.into()),
             machine: NoOp::default(),
             queries: None,
             has_lost_queries: false,
@@ -456,7 +435,7 @@ impl GroupBuilder<NoOp> {
         let access = self.options.validate(replica.preference)?;
         let settings = Arc::new(self.options.settings(prefix.into(), &access, replica));
         let groups = &self.options.groups;
-        let declared = groups.with_supervisor(|it| it.host(prefix.to_owned(), settings.clone()));
+        let declared = groups.update(|it| it.supervisor.host(prefix.to_owned(), settings.clone()));
         declared.map_err(|it| it.into_error(format_args!("failed to host '{prefix}'")))
     }
 

@@ -5,6 +5,7 @@ use smalti_base::time::Duration;
 use smalti_consensus::keys::{OperatorKeys, WriteAccess};
 
 use super::registry::Groups;
+use super::stored::GroupDescriptor;
 use crate::groups::admin::authorization::{GroupCredentials, Keyring, WriterRequirements};
 use crate::tickets::Gate;
 
@@ -23,7 +24,7 @@ impl Groups {
             validators,
         } = credentials;
         let gate = self.0.gates.open(group.short(), validators);
-        let Some(own) = self.keyring(group) else {
+        let Some(own) = self.find(group).map(|it| it.keyring.clone()) else {
             return (keys, gate);
         };
         if keys.candidates.is_empty() {
@@ -39,8 +40,13 @@ impl Groups {
     /// group or stores it.
     pub(crate) fn writer_requirements(&self, group: GroupId) -> Option<WriterRequirements> {
         // The stored copy takes precedence, because an open with other settings may be pending.
-        self.stored_requirements(group).or_else(|| {
-            let Keyring { key, access, gate } = self.keyring(group)?;
+        let stored = self
+            .lock()
+            .stored
+            .existing(group)
+            .map(GroupDescriptor::writer_requirements);
+        stored.or_else(|| {
+            let Keyring { key, access, gate } = self.find(group)?.keyring.clone();
             Some(WriterRequirements {
                 key,
                 verifier: access.verifier(),

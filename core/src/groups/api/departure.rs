@@ -7,8 +7,11 @@ use smalti_consensus::driver::LeaveRefusal;
 
 use super::context::GroupsContext;
 use super::local::LocalMember;
+use super::records;
 use super::registry::Groups;
-use super::supervision::{Answer, Claim};
+use super::stored::DormantGroup;
+use super::supervision::Claim;
+use super::table::Answer;
 use crate::groups::Stopped;
 use crate::groups::supervisor::{Decision, Input};
 use crate::groups::worker::inbox::{Event, LeaveRequest};
@@ -62,16 +65,15 @@ impl Groups {
                 (Decision::Refuse(_), _) => return Err(context(CANNOT_LEAVE, Stopped::ShutDown)),
                 _ => {}
             }
-            if let Some((name, reason)) = self.dormant_groups().get(&group) {
+            if let Some(DormantGroup { name, reason }) = self.dormant_groups().get(&group) {
                 let message = format!(
                     "failed to leave group '{name}', which is not running because {reason}; open \
                      the group first, or erase this node's copy with Groups::forget"
                 );
                 return Err(Error::new(ErrorKind::FailedPrecondition, message));
             }
-            let has_failed = self.supervision().supervisor.has_failed(&group);
-            let status = self.members().get(&group).map(|it| it.member.status.get());
-            if let Some(reason) = status.and_then(|it| it.stopped).filter(|_| has_failed) {
+            let failed = self.find(group).filter(|it| it.has_failed);
+            if let Some(reason) = failed.and_then(|it| it.status.get().stopped) {
                 return Err(context(CANNOT_LEAVE, reason));
             }
             // A member may have started since the answer.
@@ -133,7 +135,7 @@ impl Groups {
             }
             _ => return Ok(()),
         }
-        if let Err(error) = self.erase_stored(group).await {
+        if let Err(error) = records::erase(self, group).await {
             tracing::error!(group = %name, %error, "failed to erase the copy of a group");
             let error = context(format_args!("failed to erase the copy of '{name}'"), error);
             return Err(uncertain(error.kind(), error));

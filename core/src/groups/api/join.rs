@@ -19,21 +19,22 @@ use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
 use tokio::sync::{broadcast, mpsc};
 
+use super::commands::COMMAND_TIMEOUT;
 use super::context::GroupsContext;
 use super::feature::{Feature, MemberData};
 use super::local::LocalMember;
+use super::records;
 use super::registry::Groups;
 use super::stored::GroupDescriptor;
-use super::supervision::{Answer, Claim};
+use super::supervision::Claim;
+use super::table::Answer;
 use crate::groups::Retention;
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::error::{Stopped, empty_key};
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
-use crate::groups::supervisor::{
-    self, ContentType, Decision, Ending, Joiner, MemberSettings, Refusal,
-};
+use crate::groups::supervisor::{ContentType, Decision, Ending, Joiner, MemberSettings, Refusal};
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MemberInbox, MessageBytes};
 use crate::groups::worker::storage::GroupStorage;
@@ -95,6 +96,29 @@ pub(in crate::groups) struct JoinedMember {
 }
 
 impl JoinOptions {
+    /// Returns the default options of an application.
+    pub(in crate::groups) fn new(groups: Groups, key: GroupKey) -> Self {
+        Self {
+            name: key.name().map(Name::from),
+            key,
+            family: None,
+            write_key: None,
+            write_verifier: None,
+            persists_write_key: false,
+            joiner: Joiner::Application,
+            config: groups.context().default_config.clone(),
+            requested_storage: None,
+            retention: Retention::default(),
+            counts_downtime: false,
+            discards_on_conflict: false,
+            join_only: false,
+            command_timeout: COMMAND_TIMEOUT,
+            validators: Validators::default(),
+            skipped: BTreeSet::new(),
+            groups,
+        }
+    }
+
     /// Joins the group. See [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
     ///
     /// The future is boxed so that it is compiled in this crate. The future of an `async fn`, with
@@ -180,16 +204,14 @@ impl JoinOptions {
         let guard = self.register(group, access, settings, sender, &notices);
         let member = guard.member.clone();
         if self.joiner == Joiner::Application && member.settings.contents.is_some() {
-            self.groups
-                .warn_of_other_secrets(group, &member.name, member.settings.signature);
+            warn_of_other_secrets(&self.groups, &member);
         }
         self.join_creation(&member);
 
         let queued = Arc::new(MessageBytes::default());
         let mailbox = Arc::new(Mailbox::new(member.inbox.events.clone(), queued.clone()));
         let (store, recovered) = self.open_store(group, mailbox.clone()).await?;
-        let descriptor =
-            GroupDescriptor::new(&self, &member.name, &member.keyring.access, &replica);
+        let descriptor = GroupDescriptor::new(&member, replica.preference);
         let data = MemberData::new(replica.feature.clone());
         let machine = self.build_machine(group, replica, recovered).await;
         let machine = machine.inspect_err(|error| {
@@ -223,7 +245,7 @@ impl JoinOptions {
         let replaced = store
             .as_ref()
             .filter(|_| self.joiner != Joiner::Store)
-            .and_then(|store| self.groups.remember(store, group, &descriptor));
+            .and_then(|store| records::remember(&self.groups, store, group, descriptor));
         let parts = GroupWorkerParts {
             machine,
             events,
@@ -237,11 +259,8 @@ impl JoinOptions {
 
             after_leaving: Incarnation::from_rng(&mut node.rng()),
         };
-        if let Some(entry) = self.groups.members().get_mut(&group) {
-            entry.data = Some(data.clone());
-        }
-        // The worker may end immediately, which must not precede this input.
-        self.groups.supervise(group, supervisor::Input::Started);
+        // The worker may end immediately, which must not precede this call.
+        self.groups.mark_started(group, data.clone());
         let worker = Box::new(GroupWorker::new(node.clone(), member.clone(), parts));
         node.tasks
             .spawn("group", run_worker(worker, guard, replaced));
@@ -452,7 +471,7 @@ impl JoinOptions {
         let Some(store) = &self.groups.0.resources.store else {
             return Ok((None, None));
         };
-        self.groups.protect_record(group);
+        self.groups.lock().stored.protect_record(group);
         let open = || {
             let mailbox = mailbox.clone();
             store.open(group, Box::new(move |result| mailbox.stored(result)))
@@ -481,9 +500,22 @@ impl JoinOptions {
         }
         // Safety: the log also records the requirement, but a suspended member may have lost it.
         let ours = !self.validators.is_empty();
-        let differs = self.groups.stored_ticket_requirement(group)? != ours;
+        let differs = self.groups.lock().stored.existing(group)?.requires_tickets != ours;
         differs.then_some(Refusal::Incompatible(Difference::Tickets { ours }))
     }
+}
+
+/// Logs a warning if the store holds another group with the name and the signature of `member`. The
+/// secrets are part of a group's id, so a wrong secret opens a different, empty collection.
+fn warn_of_other_secrets(groups: &Groups, member: &LocalMember) {
+    let Some(other) = groups.lock().stored.namesake(member) else {
+        return;
+    };
+    tracing::warn!(
+        group = %member.name,
+        stored = %other.short(),
+        "opening a different collection than the stored one with this name; check the secrets"
+    );
 }
 
 /// Lists the group in the node's catalog entry, and adds it to the bond multiplexer.
@@ -550,7 +582,7 @@ async fn run_worker(
     let group = guard.member.group;
     let name = &guard.member.name;
     if let Some((store, cleanup)) = store
-        && let Err(error) = guard.groups.clean_up(store, group, cleanup, replaced).await
+        && let Err(error) = records::clean_up(&guard.groups, store, group, cleanup, replaced).await
     {
         tracing::error!(
             group = %name,
@@ -583,7 +615,7 @@ struct EntryGuard {
 impl Drop for EntryGuard {
     fn drop(&mut self) {
         self.groups.context().creation.leave(self.member.group);
-        self.groups.unregister(self.member.group, self.failure);
+        self.groups.unregister(&self.member, self.failure);
         self.member.ended.send_replace(true);
     }
 }

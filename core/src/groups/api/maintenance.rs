@@ -33,7 +33,10 @@ impl Groups {
         tasks.spawn("distribute memory", self.clone().announce_limits(share));
         tasks.spawn("review groups", self.clone().review_groups());
         if let Some(store) = &resources.store {
-            tasks.spawn("resume stored groups", self.clone().resume_stored_groups());
+            tasks.spawn(
+                "resume stored groups",
+                super::passive::resume_stored_groups(self.clone()),
+            );
             let space = store.limits().subscribe();
             let cramped = resources.cramped.subscribe();
             tasks.spawn("announce free space", self.clone().announce_limits(space));
@@ -118,8 +121,7 @@ impl Groups {
                     events,
                     is_background: true,
                 };
-                let report =
-                    |damage| drop(self.send_event(group, Event::Input(Input::Damaged(damage))));
+                let report = |damage| self.send_event(group, Event::Input(Input::Damaged(damage)));
                 let verified = verification.run(&report).await;
                 is_complete &= verified.is_some();
                 len += verified.unwrap_or(0);

@@ -67,7 +67,7 @@ impl Groups {
         let groups = self.metrics();
         if is_starting && !is_joining && !groups.iter().any(|it| it.blocks_readiness) {
             let uptime = self.0.tasks.runtime().now().since(self.0.started_at);
-            let supervisor = &self.supervision().supervisor;
+            let supervisor = &self.lock().supervisor;
             let has_groups =
                 supervisor.has_hosts() || groups.iter().any(|it| supervisor.is_open(&it.group));
             startup
@@ -87,16 +87,13 @@ impl Groups {
         let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
         let is_alone = lasting_peers(&self.0.discovery.catalog()).next().is_none();
         let now = self.0.tasks.runtime().now();
-        let supervisor = &self.supervision().supervisor;
-        let members = self.members();
-        let metrics = members.iter().map(|(group, joined)| {
-            let status = joined.member.status.get();
-            let read_stall = joined
-                .member
+        let metrics = self.list().into_iter().map(|member| {
+            let status = member.status.get();
+            let read_stall = member
                 .event_store
                 .get()
                 .and_then(|store| store.reads.stall(resumed_at));
-            let stall = stall.max(read_stall).filter(|_| joined.member.has_disk());
+            let stall = stall.max(read_stall).filter(|_| member.has_disk());
             // A write that lacks space is repeated, and therefore looks like a stalled one.
             let disk = stall.map(|duration| {
                 if is_full {
@@ -108,26 +105,24 @@ impl Groups {
             let unavailable = Unavailable::of(&status, disk);
             let scope = ReadinessScope {
                 is_starting,
-                is_open: supervisor.is_open(group),
-                is_hosted: supervisor.is_hosted(group),
-                age: now.since(joined.member.joined_at),
+                is_open: member.is_open,
+                is_hosted: member.is_hosted,
+                age: now.since(member.joined_at),
             };
             let blocks = |reason: &Unavailable| reason.blocks_readiness(&status, scope);
             let lacks_copies = status.has_lost_replica || (status.replicas == 1 && !is_alone);
             GroupMetrics {
                 log: None,
-                group: *group,
-                name: joined.member.name.clone(),
+                group: member.group,
+                name: member.name.clone(),
                 blocks_readiness: unavailable.as_ref().is_some_and(blocks),
                 unavailable,
-                is_under_replicated: joined.member.has_disk()
-                    && status.stopped.is_none()
-                    && lacks_copies,
+                is_under_replicated: member.has_disk() && status.stopped.is_none() && lacks_copies,
                 status,
-                commands: joined.member.meter.commands.read(),
-                applies: joined.member.meter.applies.read(),
-                strong_reads: joined.member.meter.strong_reads.read(),
-                elections: joined.member.meter.elections.read(),
+                commands: member.meter.commands.read(),
+                applies: member.meter.applies.read(),
+                strong_reads: member.meter.strong_reads.read(),
+                elections: member.meter.elections.read(),
             }
         });
         metrics.collect()
@@ -157,13 +152,11 @@ impl Groups {
 
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
     async fn abandon_unused_groups(&self) {
-        let mut forming: Vec<GroupId> = {
-            let members = self.members();
-            let forming = members
-                .iter()
-                .filter(|(_, it)| it.member.status.borrow().generation.is_none());
-            forming.map(|(group, _)| *group).collect()
-        };
+        let forming = self
+            .list()
+            .into_iter()
+            .filter(|it| it.status.borrow().generation.is_none());
+        let mut forming = Vec::from_iter(forming.map(|it| it.group));
         if !forming.is_empty() {
             let existing = self.members_by_group(&self.0.discovery.catalog());
             forming.retain(|group| !existing.contains_key(group));

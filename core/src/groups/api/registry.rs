@@ -2,12 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, PeerId, SecretKey};
-use smalti_base::sync::IgnorePoison;
-use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_consensus::config::Storage;
@@ -22,29 +20,21 @@ use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
 use super::commands::COMMAND_TIMEOUT;
 use super::context::GroupsContext;
-use super::feature::{Feature, FeatureReport, InactiveFeature, MemberData};
-use super::local::LocalMember;
 
 use super::readiness::Startup;
-use super::service::ClientService;
-use super::stored::StoredGroups;
-use super::supervision::Supervision;
+use super::table::TableState;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
 use crate::groups::Stopped;
-use crate::groups::admin::authorization::Keyring;
 use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
 use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, Creation};
-use crate::groups::status::GroupStatus;
-use crate::groups::supervisor::{self, Ending, MemberSupervisor};
-use crate::groups::worker::inbox::{Event, MemberInbox};
+use crate::groups::worker::inbox::Event;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
 use crate::runtime::oneshot;
 use crate::store::Store;
-use crate::store::events::reader::EventStore;
 use crate::streams::Streams;
 use crate::task::Tasks;
 use crate::tickets::Gates;
@@ -75,11 +65,9 @@ pub(in crate::groups) struct GroupsShared {
     pub(in crate::groups) client_slots: ClientSlots,
     pub(in crate::groups) requested_links: RequestedLinks,
     pub(super) startup: Startup,
-    pub(super) stored: StoredGroups,
-    pub(super) supervision: Mutex<Supervision>,
-    members: Mutex<BTreeMap<GroupId, MemberEntry>>,
+    pub(super) state: Mutex<TableState>,
     /// Notified when a group is added.
-    added: Notify,
+    pub(super) added: Notify,
     pub(super) member_ended: watch::Sender<()>,
     /// Changes whenever a member may have started or ended, or is no longer about to start.
     pub(super) members_changed: watch::Sender<()>,
@@ -91,17 +79,6 @@ impl std::ops::Deref for GroupsShared {
     fn deref(&self) -> &GroupsContext {
         &self.context
     }
-}
-
-/// The entry of a member, whose phase is in the [`MemberSupervisor`]. The entry of a failed member
-/// is retained, so that operators can see the failure.
-pub(in crate::groups) struct MemberEntry {
-    pub(super) member: Arc<LocalMember>,
-    /// `None` until the worker starts.
-    pub(super) data: Option<MemberData>,
-    /// Whether the catalog lists another node that holds the group's log. This is the value that
-    /// was last reported to the worker.
-    pub(super) is_advertised: Option<bool>,
 }
 
 /// The dependencies and settings of a node's groups.
@@ -183,9 +160,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         client_slots: ClientSlots::default(),
         requested_links: RequestedLinks::default(),
         startup: Startup::default(),
-        stored: StoredGroups::new(setup.descriptors),
-        supervision: Mutex::default(),
-        members: Mutex::default(),
+        state: Mutex::new(TableState::new(setup.descriptors)),
         added: Notify::new(),
         member_ended: watch::Sender::new(()),
         members_changed: watch::Sender::new(()),
@@ -200,14 +175,7 @@ impl Groups {
     /// the durable and hosted groups of which the application has no handle.
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
-        let mut joined = BTreeSet::from_iter(self.groups_to_resume());
-        let supervisor = &self.supervision().supervisor;
-        joined.extend(
-            self.members()
-                .keys()
-                .filter(|it| !supervisor.has_failed(it)),
-        );
-        joined.into_iter().collect()
+        self.joined_groups()
     }
 
     /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
@@ -227,7 +195,10 @@ impl Groups {
         group: GroupId,
         is_restore: bool,
     ) -> Result<(), OperationRefused> {
-        let status = self.status_of(group).ok_or(OperationRefused::NotAMember)?;
+        let status = self
+            .find(group)
+            .and_then(|it| it.live_status())
+            .ok_or(OperationRefused::NotAMember)?;
         match status.waiting {
             _ if status.flags.is_passive => Err(OperationRefused::Passive),
             // The node may have a generation that it cannot confirm without the operator.
@@ -246,15 +217,6 @@ impl Groups {
                 Ok(())
             }
         }
-    }
-
-    /// Returns the id and the name of each group that this node has joined.
-    pub(crate) fn names(&self) -> Vec<(GroupId, Name)> {
-        let members = self.members();
-        members
-            .iter()
-            .map(|(id, it)| (*id, it.member.name.clone()))
-            .collect()
     }
 
     /// Returns the nodes that store the log of each group, including the local node. The entry of a
@@ -276,78 +238,6 @@ impl Groups {
         members
     }
 
-    /// Returns a receiver that changes whenever a member has ended or a join has failed.
-    pub(crate) fn watch_ended_members(&self) -> watch::Receiver<()> {
-        self.0.member_ended.subscribe()
-    }
-
-    pub(crate) fn is_passive(&self, group: GroupId) -> bool {
-        self.supervision().supervisor.is_passive(&group)
-    }
-
-    /// Returns whether the group is durable, even if this node holds its replica in memory.
-    pub(in crate::groups) fn is_durable(&self, group: GroupId) -> bool {
-        let members = self.members();
-        members
-            .get(&group)
-            .is_some_and(|it| it.member.storage.is_durable())
-    }
-
-    /// Returns the keys and the ticket gate of a group that this node has joined.
-    pub(crate) fn keyring(&self, group: GroupId) -> Option<Keyring> {
-        self.members()
-            .get(&group)
-            .map(|it| it.member.keyring.clone())
-    }
-
-    pub(in crate::groups) fn event_store(&self, group: GroupId) -> Option<Arc<EventStore>> {
-        self.members()
-            .get(&group)?
-            .member
-            .event_store
-            .get()
-            .cloned()
-    }
-
-    /// Returns the retention limits of a group according to this node's replica.
-    pub(crate) fn retention(&self, group: GroupId) -> crate::groups::Retention {
-        let store = self.event_store(group);
-        store
-            .map(|store| store.status().retention)
-            .unwrap_or_default()
-    }
-
-    /// Returns the queue of a member that can be a gateway, and its service.
-    pub(in crate::groups) fn service(
-        &self,
-        group: GroupId,
-    ) -> Option<(MemberInbox, Arc<dyn ClientService>)> {
-        let member = self.members().get(&group)?.member.clone();
-        Some((member.inbox.clone(), self.feature(group)?.service(&member)?))
-    }
-
-    /// Returns the event store of each durable group that is running.
-    pub(crate) fn durable_event_stores(&self) -> Vec<(GroupId, Arc<EventStore>)> {
-        let supervisor = &self.supervision().supervisor;
-        let members = self.members();
-        let durable = members
-            .iter()
-            .filter(|(group, it)| it.member.has_disk() && !supervisor.has_failed(group));
-        let stores =
-            durable.filter_map(|(group, it)| Some((*group, it.member.event_store.get().cloned()?)));
-        stores.collect()
-    }
-
-    fn feature(&self, group: GroupId) -> Option<Arc<dyn Feature>> {
-        Some(self.members().get(&group)?.data.as_ref()?.feature.clone())
-    }
-
-    pub(crate) fn report(&self, group: GroupId) -> FeatureReport {
-        self.feature(group)
-            .map(|it| it.report())
-            .unwrap_or_default()
-    }
-
     /// Runs an admin command. The caller must have authorized the operator.
     pub(crate) async fn operate(
         &self,
@@ -364,7 +254,8 @@ impl Groups {
             Operation::SetRetention(retention) => Some(retention.command()),
             Operation::ConsumerGroup { name, change } => {
                 let feature = self
-                    .feature(group)
+                    .find(group)
+                    .and_then(|it| it.feature)
                     .ok_or(OperationRefused::UnknownConsumerGroup)?;
                 Some(feature.operator_command(name, change)?)
             }
@@ -395,11 +286,10 @@ impl Groups {
 
     /// Commits the deletion of a group through this node's member, which may be passive.
     async fn delete(&self, group: GroupId) -> Result<(), OperationRefused> {
-        let member = self
-            .members()
-            .get(&group)
-            .filter(|it| it.data.is_some() && it.member.status.borrow().stopped.is_none())
-            .map(|it| it.member.clone());
+        let running = self
+            .find(group)
+            .filter(|it| it.feature.is_some() && !it.has_failed);
+        let member = running.map(|it| it.member);
         let member = member.ok_or(OperationRefused::NotAMember)?;
         super::departure::delete(self.context(), &member, COMMAND_TIMEOUT)
             .await
@@ -422,11 +312,9 @@ impl Groups {
         if operation == Operation::Create {
             return self.force_creation(group, false).map(|()| None);
         }
-        let supervisor = &self.supervision().supervisor;
-        let is_passive = supervisor.is_passive(&group);
-        let members = self.members();
-        let joined = members.get(&group).ok_or(OperationRefused::NotAMember)?;
-        let status = joined.member.status.get();
+        let member = self.find(group).ok_or(OperationRefused::NotAMember)?;
+        let is_passive = member.is_passive;
+        let status = member.status.get();
         let event = match operation {
             Operation::Create | Operation::Forget => return Ok(None),
             Operation::Delete => return status.check_delete().map(|()| None),
@@ -467,7 +355,7 @@ impl Groups {
                     status.stopped,
                     Some(Stopped::Poisoned { entry, .. }) if entry == wanted
                 );
-                if !joined.member.has_disk() {
+                if !member.has_disk() {
                     return Err(OperationRefused::NotStored);
                 }
                 let skipped = status.generation.filter(|_| has_failed);
@@ -475,42 +363,9 @@ impl Groups {
                 return skipped.ok_or(OperationRefused::NotPoisoned);
             }
         };
-        let sent = joined.member.inbox.events.send(event);
+        let sent = member.inbox.events.send(event);
         sent.map_err(|_| OperationRefused::NotAMember)?;
         Ok(None)
-    }
-
-    /// Returns the group's name for logs, or its short id if this node is not a member.
-    pub(crate) fn name_of(&self, group: GroupId) -> Name {
-        let name = self.members().get(&group).map(|it| it.member.name.clone());
-        name.unwrap_or_else(|| group.short().into())
-    }
-
-    /// Sends an event to a group's worker, and returns the group's name. Returns `None` if the node
-    /// is not a member.
-    pub(in crate::groups) fn send_event(&self, group: GroupId, event: Event) -> Option<Name> {
-        let members = self.members();
-        let joined = members.get(&group)?;
-        joined.member.inbox.events.send(event).ok()?;
-        Some(joined.member.name.clone())
-    }
-
-    /// Returns the node's status in a group, or `None` if it is not a member.
-    pub(in crate::groups) fn status_of(&self, group: GroupId) -> Option<GroupStatus> {
-        let supervisor = &self.supervision().supervisor;
-        if supervisor.has_failed(&group) {
-            return None;
-        }
-        Some(self.members().get(&group)?.member.status.get())
-    }
-
-    /// Returns the status of this node's member of `group`, which remains readable after the member
-    /// has stopped.
-    pub(in crate::groups) fn watch_status(
-        &self,
-        group: GroupId,
-    ) -> Option<watch::Receiver<GroupStatus>> {
-        Some(self.members().get(&group)?.member.status.subscribe())
     }
 
     pub(crate) fn context(&self) -> &Arc<GroupsContext> {
@@ -521,50 +376,15 @@ impl Groups {
         &self.0.tasks
     }
 
-    /// Registers a member that the supervisor has permitted to start.
-    pub(super) fn register(&self, member: Arc<LocalMember>) {
-        let group = member.group;
-        let entry = MemberEntry {
-            member,
-            data: None,
-            is_advertised: None,
-        };
-        self.members().insert(group, entry);
-        self.0.added.notify_one();
-    }
-
-    /// Reports the end of a member, and removes its entry unless it has failed. `failure` is the
-    /// ending that an error causes.
-    pub(super) fn unregister(&self, group: GroupId, failure: Ending) {
-        let last = MemberData::new(Arc::new(InactiveFeature(self.report(group))));
-        let _removed = self.with_supervisor(|supervisor| {
-            let mut members = self.members();
-            let joined = members.get_mut(&group)?;
-            let status = joined.member.status.get();
-            let ending = match (status.stopped, status.generation) {
-                (Some(Stopped::Left), Some(generation)) => Ending::Left(generation),
-                (None | Some(Stopped::Left | Stopped::ShutDown | Stopped::Deleted), _) => {
-                    Ending::Stopped
-                }
-                (Some(_), _) => failure,
-            };
-            supervisor.handle(group, supervisor::Input::Ended(ending));
-            if !matches!(ending, Ending::Failed | Ending::Refused) {
-                return Some((members.remove(&group), None));
-            }
-            Some((None, joined.data.replace(last)))
-        });
-    }
-
     /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
         self.0.shutdown.cancel();
-        self.with_supervisor(MemberSupervisor::shut_down);
+        self.update(|state| state.supervisor.shut_down());
         if let Some(store) = &self.0.resources.store {
             store.stop_retrying();
         }
         let mut ended = self.watch_ended_members();
-        while !self.supervision().supervisor.is_idle() {
+        while !self.lock().supervisor.is_idle() {
             // `self` owns the sender, so the call cannot fail.
             let _ = ended.changed().await;
         }
@@ -593,14 +413,11 @@ impl Groups {
     /// Reports the changes in `catalog`. `co_members` caches the peers that share a group with this
     /// node.
     fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
-        let mut members = self.members();
+        let members = &mut self.lock().entries;
         // If this node has just joined a group, clear the cache so that the whole catalog is
         // scanned. The worker must learn of all existing members immediately. Otherwise, it could
         // create the group a second time.
-        if members
-            .values()
-            .any(|membership| membership.is_advertised.is_none())
-        {
+        if members.values().any(|entry| entry.is_advertised.is_none()) {
             *co_members = Selection::default();
         }
         co_members.update(catalog, |entry| {
@@ -614,18 +431,14 @@ impl Groups {
         let groups = co_members.peers().flat_map(PeerEntry::groups);
         let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
         let advertised: BTreeSet<GroupId> = advertised.collect();
-        for (group, membership) in &mut *members {
+        for (group, entry) in &mut *members {
             let is_advertised = advertised.contains(group);
-            if membership.is_advertised.replace(is_advertised) != Some(is_advertised) {
+            if entry.is_advertised.replace(is_advertised) != Some(is_advertised) {
                 self.0
                     .creation
                     .send(*group, GroupInput::Advertised(is_advertised));
             }
         }
-    }
-
-    pub(super) fn members(&self) -> MutexGuard<'_, BTreeMap<GroupId, MemberEntry>> {
-        self.0.members.lock().ignore_poison()
     }
 }
 

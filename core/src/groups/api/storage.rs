@@ -73,7 +73,11 @@ impl JoinOptions {
         group: GroupId,
         preference: Option<LeadershipPreference>,
     ) -> Result<(), Error> {
-        let has_adopted = self.groups.0.resources.store.is_none() && self.groups.is_durable(group);
+        let has_adopted = self.groups.0.resources.store.is_none()
+            && self
+                .groups
+                .find(group)
+                .is_some_and(|it| it.storage.is_durable());
         if !has_adopted || self.adopts_storage(preference) {
             return Ok(());
         }

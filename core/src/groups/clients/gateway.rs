@@ -54,10 +54,11 @@ pub(super) fn check_health(
     group: GroupId,
     allows_stale: bool,
 ) -> Result<(), GatewayRefusal> {
-    if groups.is_passive(group) {
+    let member = groups.find(group).ok_or(GatewayRefusal::Unavailable)?;
+    if member.is_passive {
         return Err(GatewayRefusal::Passive);
     }
-    let status = groups.status_of(group).ok_or(GatewayRefusal::Unavailable)?;
+    let status = member.live_status().ok_or(GatewayRefusal::Unavailable)?;
     // A member that lacks some events, or cannot decode some values, still applies commands.
     let is_usable = status.generation.is_some() && status.stopped.is_none();
     (is_usable && (status.flags.is_current || allows_stale))

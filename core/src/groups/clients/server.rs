@@ -96,7 +96,7 @@ async fn authorize(
     session: &GroupSession,
     request: &ClientRequest,
 ) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
-    let keyring = groups.keyring(request.group);
+    let keyring = groups.find(request.group).map(|it| it.keyring.clone());
     let Keyring { key, access, gate } = keyring.ok_or(GatewayRefusal::Unavailable)?;
     if !request.proof.proves_group_key(session, &key) {
         return Err(GatewayRefusal::MissingGroupKey);
@@ -111,7 +111,9 @@ async fn authorize(
     let accepted = GatewayAccepted {
         proof: MemberProof::new(session, &key, &access),
         may_write: is_writer,
-        is_durable: groups.is_durable(request.group),
+        is_durable: groups
+            .find(request.group)
+            .is_some_and(|it| it.storage.is_durable()),
         requires_tickets: gate.is_some(),
     };
     if let Service::Gateway { allows_stale } = request.service {
@@ -163,15 +165,15 @@ async fn respond(
                 reservation.set_cost(overhead + bytes);
             }
         };
-        let status = groups.watch_status(group);
+        let status = groups.find(group).map(|it| it.status.subscribe());
         // The status of a deleted member has no generation.
         let generation = status.as_ref().and_then(|it| it.borrow().generation);
         let serving = async {
-            match (
-                &request.service,
-                groups.event_store(group),
-                groups.service(group).zip(streams),
-            ) {
+            let member = groups.find(group);
+            let store = member.as_ref().and_then(|it| it.event_store.get().cloned());
+            let service =
+                member.and_then(|it| Some((it.inbox.clone(), it.feature?.service(&it.member)?)));
+            match (&request.service, store, service.zip(streams)) {
                 (Service::Events(start, _), Some(store), _) => crate::select! {
                     // The reader sends nothing more, so this completes when it leaves.
                     _ = receiver.recv() => Err(LinkError::Truncated),

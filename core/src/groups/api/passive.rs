@@ -1,0 +1,115 @@
+//! Runs the durable groups that the node stores, but that its application has not opened.
+//!
+//! Such a group still counts this node as a voter. If the node stayed away, a rollback to a version
+//! of the application that lacks the group would cost the group its quorum.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use smalti_base::error::{Error, ErrorKind};
+use smalti_base::id::GroupId;
+use smalti_base::time::Duration;
+use smalti_consensus::config::Storage;
+use smalti_consensus::driver::Input;
+use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
+
+use super::feature::InactiveFeature;
+use super::join::{JoinOptions, LocalReplica};
+use super::registry::Groups;
+use super::stored::{DormantGroup, GroupDescriptor};
+use crate::groups::state::passive::PassiveState;
+use crate::groups::supervisor::Joiner;
+use crate::groups::worker::inbox::Event;
+
+/// The time that the application has to open a group before the node starts a passive member.
+/// Without the delay, the node would load most groups twice.
+const PASSIVE_DELAY: Duration = Duration::from_millis(500);
+
+/// Starts a passive member for each stored group that has no member. Apart from the start of the
+/// node, this is necessary if a join has stopped a member and has then failed.
+pub(in crate::groups) async fn resume_stored_groups(groups: Groups) {
+    let node = groups.context();
+    let mut ended = groups.watch_ended_members();
+    let mut reported = BTreeMap::new();
+    loop {
+        node.tasks
+            .sleep(PASSIVE_DELAY, "resume stored groups")
+            .await;
+        let dormant = groups.dormant_groups();
+        for (group, DormantGroup { name, reason }) in &dormant {
+            if !reported.contains_key(group) && !node.shutdown.is_cancelled() {
+                tracing::warn!(
+                    group = %name,
+                    reason,
+                    "stored group is not running until the application opens it"
+                );
+            }
+        }
+        reported = dormant;
+        // Liveness: the group still counts this node as a voter, and a disk can recover.
+        let failed = groups.lock().stored.disk_failures();
+        for group in groups.groups_to_resume().into_iter().chain(failed) {
+            resume(&groups, group).await;
+        }
+        if node.shutdown.is_cancelled() {
+            return;
+        }
+        // A failed start also ends a member. This task owns the sender too, so the call cannot
+        // fail.
+        let _ = ended.changed().await;
+    }
+}
+
+/// Starts the passive member of a stored group, and records the result.
+async fn resume(groups: &Groups, group: GroupId) {
+    // The descriptor may have changed while the previous member was starting.
+    let descriptor = groups.lock().stored.get(group).cloned();
+    let joined = match descriptor {
+        Some(Ok(it)) if it.dormancy().is_none() => join(groups, it).await,
+        Some(Err(error)) => Err(Error::new(ErrorKind::Incompatible, error)),
+        _ => Ok(()),
+    };
+    let is_failure =
+        |it: &Error| !matches!(it.kind(), ErrorKind::AlreadyExists | ErrorKind::Stopped);
+    let Some(error) = joined.err().filter(is_failure) else {
+        return groups.lock().stored.clear_failure(group);
+    };
+    if groups.lock().stored.record_failure(group, error.kind()) {
+        tracing::error!(group = %group.short(), %error, "failed to start a stored group");
+        groups.0.members_changed.send_replace(());
+    }
+}
+
+async fn join(groups: &Groups, stored: GroupDescriptor) -> Result<(), Error> {
+    let defaults = JoinOptions::new(groups.clone(), GroupKey::from_bytes(stored.key));
+    let mut config = defaults
+        .config
+        .with_max_voters(stored.max_voters)
+        .with_min_voters(stored.min_voters);
+    // The node's default is meant for in-memory groups, and must not cost this group a voter.
+    config.recover_after = None;
+    let options = JoinOptions {
+        name: Some(stored.name.into()),
+        write_key: stored.write_key.map(WriteKey::from_bytes),
+        write_verifier: stored.write_verifier.map(WriteVerifier::from_bytes),
+        persists_write_key: stored.write_key.is_some(),
+        joiner: Joiner::Store,
+        config,
+        requested_storage: Some(Storage::Durable),
+        join_only: true,
+        ..defaults
+    };
+    let signature = stored.signature;
+    let replica = LocalReplica {
+        state: Box::new(PassiveState { signature }),
+        preference: Some(stored.preference),
+        version: 0,
+        contents: None,
+        feature: Arc::new(InactiveFeature::default()),
+    };
+    let joined = options.join(replica).await?;
+    if stored.is_deleted {
+        joined.member.inbox.send(Event::Input(Input::RewriteRecord));
+    }
+    Ok(())
+}
