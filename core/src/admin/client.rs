@@ -11,6 +11,7 @@ use super::protocol::{
 };
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
+use crate::groups::credentials;
 use crate::groups::{Backup, BackupError, BackupInfo, GroupCredentials, Groups, Operation};
 use crate::tickets::Gate;
 
@@ -33,7 +34,7 @@ impl<'a> AdminClient<'a> {
         credentials: GroupCredentials,
     ) -> Self {
         let group = credentials.group();
-        let (keys, gate) = groups.complete(credentials);
+        let (keys, gate) = credentials::complete(groups.table(), credentials);
         Self {
             connections,
             groups,
@@ -152,7 +153,9 @@ impl<'a> AdminClient<'a> {
         // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
         // data, or pretend to have run a command.
         let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
-        if !has_keys || !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+        if !has_keys
+            || !credentials::has_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await
+        {
             return Err(OperationError::Unauthenticated);
         }
         Ok((link, VerifiedMember { requires_tickets }))

@@ -15,7 +15,7 @@ use super::protocol::VerifiedMember;
 use crate::connections::Connections;
 use crate::groups::admin::backup::{Backup, BackupInfo};
 use crate::groups::admin::operation::Operation;
-use crate::groups::{GroupCredentials, Groups};
+use crate::groups::{self, GroupCredentials, Groups};
 
 /// A handle for the tasks of an operator, returned by [`Network::admin`](crate::Network::admin).
 ///
@@ -80,7 +80,7 @@ impl<'a> Admin<'a> {
         group: GroupId,
         out: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<BackupInfo, Error> {
-        Ok(self.groups.backup(group, out).await?)
+        Ok(groups::backup(self.groups.table(), group, out).await?)
     }
 
     /// Replaces the state of a group that this node has joined with a backup, and returns the
@@ -129,7 +129,7 @@ impl<'a> Admin<'a> {
     /// # Ok(()) }
     /// ```
     pub async fn restore(self, group: GroupId, backup: Backup<'_>) -> Result<Version, Error> {
-        Ok(self.groups.restore(group, backup).await?)
+        Ok(groups::restore(self.groups.table(), group, backup).await?)
     }
 
     /// Creates an empty group that this node has joined, without a quorum of the bootstrap peers.
@@ -157,7 +157,7 @@ impl<'a> Admin<'a> {
     /// # Ok(()) }
     /// ```
     pub fn create(self, group: GroupId) -> Result<(), Error> {
-        Ok(self.groups.force_creation(group, false)?)
+        Ok(groups::force_creation(self.groups.table(), group, false)?)
     }
 
     /// Requests a status report from `peer`, for operators and tools.

@@ -248,7 +248,7 @@ fn decode_missing<'de, D: serde::Deserializer<'de>>(
 impl GroupReport {
     fn new(metrics: GroupMetrics, groups: &Groups) -> Self {
         let status = metrics.status;
-        let member = groups.find(metrics.group);
+        let member = groups.table().find(metrics.group);
         let contents = member
             .as_ref()
             .map(ListedMember::report)
@@ -365,7 +365,7 @@ pub(crate) struct InspectionSources {
 impl InspectionSources {
     /// Returns the reports of those of the `wanted` groups that this node has joined.
     pub(super) fn group_reports(&self, wanted: &BTreeSet<GroupId>) -> Vec<Report> {
-        let groups = self.groups.metrics().into_iter();
+        let groups = self.groups.readiness().metrics().into_iter();
         let groups = groups.filter(|it| wanted.contains(&it.group));
         let report = |it| Report::Group(Box::new(GroupReport::new(it, &self.groups)));
         groups.map(report).collect()
@@ -394,7 +394,7 @@ impl InspectionSources {
         }
         // A node that waits for a voter may never have met it, unlike their bootstrap peer.
         let mut voters = durable.silent_members;
-        for group in self.groups.metrics() {
+        for group in self.groups.readiness().metrics() {
             let unreachable = group.status.quorum_lost.as_deref().unwrap_or_default();
             voters.extend(group.status.voters.iter().chain(unreachable).copied());
             if let Some(Waiting::MissingVoters(members) | Waiting::Members { members, .. }) =

@@ -16,7 +16,8 @@ use super::protocol::{
 };
 use crate::connections::link::Link;
 use crate::connections::{LinkError, Listener, Permit};
-use crate::groups::{Backup, Groups, Operation, OperationRefused};
+use crate::groups::credentials;
+use crate::groups::{self, Backup, Groups, Operation, OperationRefused};
 use crate::runtime::Reservation;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::while_admitted;
@@ -122,7 +123,9 @@ impl AdminResponder {
             self.reservation = self.permit.take().and_then(Permit::without_deadline);
         }
         if let (Ok(_), Command::Operate(operation)) = (&answer, command) {
-            answer = groups.operate(group, operation).await.and(answer);
+            answer = groups::operate(groups.table(), group, operation)
+                .await
+                .and(answer);
         }
         let is_accepted = answer.is_ok();
         self.send_answer(request, answer).await?;
@@ -144,7 +147,7 @@ impl AdminResponder {
     ) -> Result<(), LinkError> {
         let tasks = self.node.groups.tasks();
         let operator = self.link.peer().short();
-        let group = self.node.groups.name_of(request.group);
+        let group = self.node.groups.table().name_of(request.group);
         match (request.command, &answer) {
             // A successful `Verify` is a normal part of every `smalti group` command.
             (Command::Verify, Ok(_)) => {}
@@ -162,13 +165,18 @@ impl AdminResponder {
         let groups = &self.node.groups;
         // A named operator needs no ticket.
         let keyring = groups
+            .table()
             .find(group)
             .map(|it| it.keyring.clone())
             .filter(|_| self.operators.is_none());
         let gate = keyring.and_then(|it| it.gate);
         let peer = self.link.peer();
         let (mut writer, reader) = pipe();
-        let take = async move { groups.backup(group, &mut writer).await.map(drop) };
+        let take = async move {
+            groups::backup(groups.table(), group, &mut writer)
+                .await
+                .map(drop)
+        };
         let (sender, _) = self.link.halves();
         let transfer = async {
             let (taken, sent) = join(
@@ -206,9 +214,12 @@ impl AdminResponder {
             Ok::<_, OperationError>(())
         };
         let restore = async {
-            groups
-                .restore(request.group, Backup::read_start(reader).await?)
-                .await
+            groups::restore(
+                groups.table(),
+                request.group,
+                Backup::read_start(reader).await?,
+            )
+            .await
         };
         let end = crate::select! {
             restored = restore => restored.map(drop),
@@ -222,7 +233,7 @@ impl AdminResponder {
             },
         };
         if let Err(error) = &end {
-            let group = self.node.groups.name_of(request.group);
+            let group = self.node.groups.table().name_of(request.group);
             tracing::warn!(%group, %error, "failed to restore a backup");
         }
         self.link.send(&AdminMessage::End(end)).await
@@ -244,10 +255,13 @@ async fn authorize(
     if operators.is_some_and(|named| !named.contains(&peer)) {
         return Err(OperationRefused::NotAnOperator);
     }
-    let keyring = groups.find(request.group).map(|it| it.keyring.clone());
+    let keyring = groups
+        .table()
+        .find(request.group)
+        .map(|it| it.keyring.clone());
     // Only `forget` applies to a group that the node stores without running it.
     let is_applicable = keyring.is_some() || request.command == Command::Operate(Operation::Forget);
-    let required = groups.writer_requirements(request.group);
+    let required = credentials::writer_requirements(groups.table(), request.group);
     let required = required.filter(|_| is_applicable);
     let required = required.ok_or(OperationRefused::NotAMember)?;
     if operators.is_none() {
@@ -267,7 +281,7 @@ async fn authorize(
         {
             return Err(OperationRefused::CannotCheckTickets);
         }
-        if !groups.has_tickets(gate, peer).await {
+        if !credentials::has_tickets(groups.tasks(), gate, peer).await {
             return Err(OperationRefused::MissingTicket);
         }
     }

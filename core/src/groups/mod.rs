@@ -79,15 +79,19 @@ pub(crate) use admin::operation::{ConsumerGroupChange, Operation, OperationRefus
 pub(crate) use admin::skipped::SkippedEntries;
 pub use api::admin::GroupAdmin;
 
+pub(crate) use api::backups::{backup, restore};
 pub use api::builder::GroupBuilder;
 pub(crate) use api::commands::{COMMAND_TIMEOUT, CommandSender};
 pub use api::conditions::{Committed, GroupConditions};
+pub(crate) use api::credentials;
 pub(crate) use api::feature::{Feature, FeatureReport};
 pub(crate) use api::handle::ClosingGuard;
 pub use api::handle::Group;
-pub(crate) use api::join::LocalReplica;
 pub(crate) use api::local::LocalMember;
+pub(crate) use api::operate::{force_creation, operate};
+pub(crate) use api::options::LocalReplica;
 pub use api::pending::{Executed, Pending, PendingMany};
+pub(crate) use api::readiness::{ReadinessBlock, StartupDelay};
 pub use api::registry::Groups;
 pub(crate) use api::registry::{GroupsSetup, start};
 pub(crate) use api::service::{

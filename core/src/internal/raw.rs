@@ -30,9 +30,7 @@ pub async fn connect(
     timeout: Duration,
 ) -> Result<Gateway, Error> {
     let groups = network.groups();
-    groups
-        .connect(name, credentials, consistency, timeout)
-        .await
+    crate::groups::clients::connect(groups, name, credentials, consistency, timeout).await
 }
 
 /// Returns the kind of the reported group, or `None` if the group is not a collection.
@@ -71,7 +69,7 @@ pub async fn read_encoded<T>(log: &Log<T, Gateway>, offset: u64) -> Result<Bytes
 pub fn outputs<E: Datum>(network: &Network, gateway: &Gateway) -> OutputConsumerBuilder<E> {
     let groups = network.groups().clone();
     let credentials = gateway.credentials().clone();
-    let name = groups.name_of(credentials.group());
+    let name = groups.table().name_of(credentials.group());
     OutputConsumerBuilder::new(Ok((groups, name, credentials)))
 }
 

@@ -157,7 +157,7 @@ impl Metrics {
     /// This method briefly takes one lock per group, and takes no lock that a hot path waits for.
     #[must_use]
     pub fn read(&self) -> MetricsSnapshot {
-        let groups = self.groups.report_metrics();
+        let groups = self.groups.readiness().report_metrics();
         MetricsSnapshot {
             network: self.network,
             peer: self.discovery.local_id(),
@@ -183,6 +183,7 @@ impl Metrics {
                 .map(|it| GroupMetrics {
                     log: self
                         .groups
+                        .table()
                         .find(it.group)
                         .and_then(|it| it.report().into_log()),
                     ..it

@@ -5,7 +5,6 @@
 //! Any node can list any group, so the host then waits until one member has proved its credentials.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use futures_util::future::join_all;
 use smalti_base::error::{Error, ErrorKind, invalid_input};
@@ -21,7 +20,8 @@ use crate::collections::{CollectionConfig, CollectionName, CollectionType, LOG_K
 use crate::connections::Connections;
 use crate::discovery::Discovery;
 use crate::groups::{
-    GroupBuilder, Groups, LEADER_TIMEOUT, MemberVerifier, NAME_LEN_MAX, NoOp, Retention,
+    GroupBuilder, Groups, LEADER_TIMEOUT, MemberVerifier, NAME_LEN_MAX, NoOp, ReadinessBlock,
+    Retention, StartupDelay,
 };
 use crate::runtime::BoxFuture;
 use crate::task::future_set::FutureSet;
@@ -148,9 +148,16 @@ impl Network {
     /// ```
     pub async fn list_groups(&self) -> Vec<ListedGroup> {
         let groups = self.groups();
-        let members = groups.members_by_group(&self.discovery().catalog());
-        let mut names =
-            Names::from_iter(groups.list().iter().map(|it| (it.group, it.name.clone())));
+        let members = groups
+            .context()
+            .members_by_group(&self.discovery().catalog());
+        let mut names = Names::from_iter(
+            groups
+                .table()
+                .list()
+                .iter()
+                .map(|it| (it.group, it.name.clone())),
+        );
         for attempt in 0..REFUTATIONS_MAX {
             let mut requests: BTreeMap<PeerId, Vec<GroupId>> = BTreeMap::new();
             for (group, peers) in members.iter().filter(|it| !names.contains_key(it.0)) {
@@ -202,7 +209,7 @@ impl Network {
         };
         host.builder(&host.prefix)?
             .declare_host(&host.prefix, &replica)?;
-        let startup = host.groups.delay_startup();
+        let startup = host.groups.readiness().delay_startup();
         let builder = host.builder(&host.prefix)?;
         let verifier = MemberVerifier::new(&host.prefix, builder, replica.preference);
         let running = host.run(self.discovery().clone(), verifier, startup);
@@ -268,24 +275,24 @@ struct GroupHost {
     /// The groups for which each peer has a pending request for a proof.
     proving: BTreeMap<PeerId, BTreeSet<GroupId>>,
     /// Keeps the node unready while a stored group is incompatible with the declaration.
-    misfit: Option<Arc<()>>,
+    misfit: Option<ReadinessBlock>,
 }
 
 impl GroupHost {
-    async fn run(mut self, discovery: Discovery, verifier: MemberVerifier, startup: Arc<()>) {
+    async fn run(mut self, discovery: Discovery, verifier: MemberVerifier, startup: StartupDelay) {
         let runtime = self.groups.tasks().runtime().clone();
         let mut watch = discovery.catalog_watch();
         let mut timer = Timer::new(runtime.clone());
-        let mut ended = self.groups.watch_ended_members();
+        let mut ended = self.groups.table().watch_ended_members();
         let mut requests = FutureSet::default();
         let mut answers = FutureSet::default();
         let mut startup = Some(startup);
         let mut uncertainty = (false, false);
         let mut deadline = runtime.now();
         loop {
-            startup.get_or_insert_with(|| self.groups.delay_startup());
+            startup.get_or_insert_with(|| self.groups.readiness().delay_startup());
             let catalog = watch.current();
-            let members = self.groups.members_by_group(&catalog);
+            let members = self.groups.context().members_by_group(&catalog);
             self.learn_local_names(discovery.local_id(), &members);
             self.request_names(discovery.local_id(), &members, &mut requests);
             let joinable = self.select_joinable(discovery.local_id(), &members);
@@ -367,10 +374,11 @@ impl GroupHost {
 
     /// Learns the names of this node's own groups, and forgets the groups that have disappeared.
     fn learn_local_names(&mut self, local: PeerId, members: &BTreeMap<GroupId, Vec<PeerId>>) {
-        let dormant = self.groups.dormant_groups().into_iter();
+        let dormant = self.groups.table().dormant_groups().into_iter();
         let mut own: BTreeMap<_, _> = dormant.map(|(group, it)| (group, it.name)).collect();
         own.extend(
             self.groups
+                .table()
                 .list()
                 .iter()
                 .map(|it| (it.group, it.name.clone())),
@@ -435,7 +443,7 @@ impl GroupHost {
         // After a restart of all nodes, no member announces a group that cannot run passively.
         // Unless its hosts resume it, new nodes never receive it, and it is lost with the old
         // disks.
-        let dormant = self.groups.dormant_groups();
+        let dormant = self.groups.table().dormant_groups();
         // A proof lasts only until the join, because the group may be deleted afterwards.
         let mut proofs = std::mem::take(&mut self.proofs);
         let mut joinable = Vec::new();
@@ -444,7 +452,7 @@ impl GroupHost {
             // A passive member that is not announced may store only the record of a deletion.
             let is_stored =
                 dormant.contains_key(group) || listed.is_some_and(|it| it.contains(&local));
-            if !(is_stored || listed.is_some()) || !self.groups.needs_host(*group) {
+            if !(is_stored || listed.is_some()) || !self.groups.table().needs_host(*group) {
                 continue;
             }
             // Safety: a node without credentials could otherwise use up the groups of this node.
@@ -552,7 +560,7 @@ impl GroupHost {
             }
         }
         // A rollout must not continue to the next node, which would stop serving the group too.
-        self.misfit = has_misfit.then(|| self.groups.block_readiness());
+        self.misfit = has_misfit.then(|| self.groups.readiness().block());
         has_succeeded
     }
 

@@ -22,7 +22,7 @@ pub fn audit_store(
     network: &Network,
     copy: impl FnOnce() -> Result<Arc<dyn Disk>, Box<dyn Error>>,
 ) -> Result<(), Box<dyn Error>> {
-    let running = network.groups().durable_event_stores().into_iter();
+    let running = network.groups().table().durable_event_stores().into_iter();
     let running: Vec<_> = running.map(|(id, events)| (id, events.status())).collect();
     let copy = copy()?;
     let options = WalOptions::new(network.network_id(), None);
@@ -39,12 +39,12 @@ pub fn audit_store(
         };
         // Only the record remains of a deleted group. A group that cannot run passively is neither
         // started nor repaired until the application opens it.
-        if stored.hard_state.generation.is_some() && !network.groups().is_dormant(&group) {
+        if stored.hard_state.generation.is_some() && !network.groups().table().is_dormant(&group) {
             return Err("a stored group is not running".into());
         }
     }
     for (group, status) in running {
-        let name = network.groups().name_of(group);
+        let name = network.groups().table().name_of(group);
         let stored = wal.load(&group)?.ok_or("a group is not stored")?;
         if stored.is_suspended() {
             return Err(format!("{name} would be suspended: {:?}", stored.damage).into());

@@ -19,9 +19,9 @@ use super::feature::Feature;
 use super::membership::Membership;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::CommandError;
-use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
 use crate::groups::status::generation_changes::GenerationChange;
+use crate::groups::status::{GroupStatus, RecoveryOrigin};
 use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 use crate::task::events::Events;
@@ -251,7 +251,7 @@ impl GroupAdmin {
     /// ```
     pub fn recover(&self) -> Result<(), Error> {
         self.check_writable()?;
-        self.status().check_recover()?;
+        self.status().check_recover(RecoveryOrigin::Handle)?;
         self.send(Event::Input(Input::Recover))
     }
 
@@ -414,7 +414,7 @@ impl GroupAdmin {
     /// }
     /// ```
     pub async fn leave(&self) -> Result<(), Error> {
-        departure::leave_with(&self.membership.groups, &self.membership).await
+        departure::leave_with(self.membership.groups.table(), &self.membership).await
     }
 
     /// Deletes the group and its data on all nodes. This cannot be undone.

@@ -19,7 +19,8 @@ use smalti_consensus::storage::RestoreError;
 use tokio::io::AsyncWrite;
 
 use super::commands::COMMAND_TIMEOUT;
-use super::registry::Groups;
+use super::operate::force_creation;
+use super::table::MemberTable;
 use crate::groups::admin::backup::{Backup, BackupEncoder, BackupError, BackupInfo, BackupRecord};
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::{CommandError, QueryError, Stopped};
@@ -41,190 +42,201 @@ const PART_LEN: usize = 256 << 10;
 /// The maximum number of restore commands in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
 
-impl Groups {
-    /// See [`Admin::backup`](crate::admin::Admin::backup).
-    pub(crate) fn backup<'a>(
-        &'a self,
-        group: GroupId,
-        out: &'a mut (dyn AsyncWrite + Send + Unpin),
-    ) -> BoxFuture<'a, Result<BackupInfo, BackupError>> {
-        Box::pin(self.write_backup(group, out))
-    }
+/// See [`Admin::backup`](crate::admin::Admin::backup).
+pub(crate) fn backup<'a>(
+    table: &'a MemberTable,
+    group: GroupId,
+    out: &'a mut (dyn AsyncWrite + Send + Unpin),
+) -> BoxFuture<'a, Result<BackupInfo, BackupError>> {
+    Box::pin(write_backup(table, group, out))
+}
 
-    async fn write_backup(
-        &self,
-        group: GroupId,
-        out: &mut (dyn AsyncWrite + Send + Unpin),
-    ) -> Result<BackupInfo, BackupError> {
-        let runtime = self.0.tasks.runtime();
-        let taken = runtime.wall();
-        let store = self
-            .find(group)
-            .and_then(|it| it.event_store.get().cloned())
-            .ok_or(BackupError::NotAMember)?;
-        let pin = EventPin {
-            groups: self,
-            group,
-            offset: store.pin(),
-            store,
+async fn write_backup(
+    table: &MemberTable,
+    group: GroupId,
+    out: &mut (dyn AsyncWrite + Send + Unpin),
+) -> Result<BackupInfo, BackupError> {
+    let runtime = table.context().tasks.runtime();
+    let taken = runtime.wall();
+    let store = table
+        .find(group)
+        .and_then(|it| it.event_store.get().cloned())
+        .ok_or(BackupError::NotAMember)?;
+    let pin = EventPin {
+        table,
+        group,
+        offset: store.pin(),
+        store,
+    };
+    // A sealed generation rejects strong reads, but its state no longer changes.
+    let consistency = match table.find(group).and_then(|it| it.live_status()) {
+        Some(status) if status.is_sealed() => Consistency::Weak,
+        _ => Consistency::Strong,
+    };
+    let read = read_state(table, group, consistency, COMMAND_TIMEOUT, |ours| {
+        if ours.machine.status().flags.is_restoring {
+            return Err(BackupError::Unavailable("a restore is in progress".into()));
+        }
+        let replaced = Replaced {
+            version: ours.version.ok_or(BackupError::NotAMember)?,
+            effects: ours.machine.encode_effects(),
+            state: Vec::new(),
         };
-        // A sealed generation rejects strong reads, but its state no longer changes.
-        let consistency = match self.find(group).and_then(|it| it.live_status()) {
-            Some(status) if status.is_sealed() => Consistency::Weak,
-            _ => Consistency::Strong,
+        let state = ours.state;
+        let events = ours.machine.retained_events();
+        Ok((state.signature(), state.freeze(), replaced, events))
+    });
+    let (name, (machine, frozen, replaced, (lineage, first))) = read.await?;
+    let events = first..lineage.end();
+    let info = BackupInfo::new(group, &name, machine, taken, &replaced, events);
+    let mut encoder = BackupEncoder::new(&info);
+    // Creating the iterator may already encode the state.
+    let chunks = std::iter::once_with(move || frozen.chunks(CHUNK_LEN));
+    let mut chunks = Box::new(chunks.flatten());
+    loop {
+        let encode = move || (chunks.by_ref().take(PARTS_IN_FLIGHT_MAX).collect(), chunks);
+        let encoded = run_blocking(&**runtime, "take a backup", encode).await;
+        let Some((Some::<Vec<_>>(part), rest)) = encoded else {
+            let cause = "see the node's log for the cause";
+            return Err(BackupError::Undecodable(cause.into()));
         };
-        let read = self.read_state(group, consistency, COMMAND_TIMEOUT, |ours| {
-            if ours.machine.status().flags.is_restoring {
-                return Err(BackupError::Unavailable("a restore is in progress".into()));
-            }
-            let replaced = Replaced {
-                version: ours.version.ok_or(BackupError::NotAMember)?,
-                effects: ours.machine.encode_effects(),
-                state: Vec::new(),
-            };
-            let state = ours.state;
-            let events = ours.machine.retained_events();
-            Ok((state.signature(), state.freeze(), replaced, events))
-        });
-        let (name, (machine, frozen, replaced, (lineage, first))) = read.await?;
-        let events = first..lineage.end();
-        let info = BackupInfo::new(group, &name, machine, taken, &replaced, events);
-        let mut encoder = BackupEncoder::new(&info);
-        // Creating the iterator may already encode the state.
-        let chunks = std::iter::once_with(move || frozen.chunks(CHUNK_LEN));
-        let mut chunks = Box::new(chunks.flatten());
-        loop {
-            let encode = move || (chunks.by_ref().take(PARTS_IN_FLIGHT_MAX).collect(), chunks);
-            let encoded = run_blocking(&**runtime, "take a backup", encode).await;
-            let Some((Some::<Vec<_>>(part), rest)) = encoded else {
-                let cause = "see the node's log for the cause";
-                return Err(BackupError::Undecodable(cause.into()));
-            };
-            let is_last = part.len() < PARTS_IN_FLIGHT_MAX;
-            for chunk in part {
-                encoder.write(out, &BackupRecord::Chunk(chunk)).await?;
-            }
-            if is_last {
-                break;
-            }
-            chunks = rest;
+        let is_last = part.len() < PARTS_IN_FLIGHT_MAX;
+        for chunk in part {
+            encoder.write(out, &BackupRecord::Chunk(chunk)).await?;
         }
-        for range in lineage.ranges_from(first) {
-            let mut next = range.first;
-            while next < range.end {
-                let batches = pin.read(next..range.end, &lineage).await?;
-                next = batches.last().map_or(range.end, EventBatch::end);
-                encoder.write(out, &BackupRecord::Events(batches)).await?;
-            }
+        if is_last {
+            break;
         }
-        encoder.write(out, &BackupRecord::End).await?;
-        Ok(info)
+        chunks = rest;
     }
-
-    /// Waits until this node has applied all writes that `group` has acknowledged, and returns
-    /// whether that has succeeded within the query timeout.
-    pub(in crate::groups) async fn catch_up(&self, group: GroupId) -> bool {
-        let read = self.read_state(group, Consistency::Strong, Duration::ZERO, |_| Ok(()));
-        read.await.is_ok()
-    }
-
-    /// See [`Admin::restore`](crate::admin::Admin::restore).
-    pub(crate) fn restore<'a>(
-        &'a self,
-        group: GroupId,
-        backup: Backup<'a>,
-    ) -> BoxFuture<'a, Result<Version, BackupError>> {
-        Box::pin(self.read_backup(group, backup))
-    }
-
-    async fn read_backup(
-        &self,
-        group: GroupId,
-        mut backup: Backup<'_>,
-    ) -> Result<Version, BackupError> {
-        self.find(group)
-            .and_then(|it| it.live_status())
-            .ok_or(BackupError::NotAMember)?;
-        let mut state = Vec::new();
-        let mut record = backup.next().await?;
-        while let BackupRecord::Chunk(chunk) = record {
-            state.push(chunk);
-            record = backup.next().await?;
+    for range in lineage.ranges_from(first) {
+        let mut next = range.first;
+        while next < range.end {
+            let batches = pin.read(next..range.end, &lineage).await?;
+            next = batches.last().map_or(range.end, EventBatch::end);
+            encoder.write(out, &BackupRecord::Events(batches)).await?;
         }
-        let bytes = RestoreStep::encode_state(&backup.info().effects, &state);
-        let digest = RestoreStep::digest(&bytes);
-        // The offset after the restored events, if the backup's events are restored.
-        let mut events_end = self
-            .check_backup(group, backup.info(), state, bytes.len() as u64)
-            .await?
-            .then_some(0);
-        // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
-        // the restore commands below wait until the node has joined the group.
-        let _ = self.force_creation(group, true);
-        let mut steps = RestoreSteps {
-            groups: self,
-            group,
-            in_flight: VecDeque::new(),
-            has_parts: false,
+    }
+    encoder.write(out, &BackupRecord::End).await?;
+    Ok(info)
+}
+
+/// Waits until this node has applied all writes that `group` has acknowledged, and returns
+/// whether that has succeeded within the query timeout.
+pub(in crate::groups) async fn catch_up(table: &MemberTable, group: GroupId) -> bool {
+    let read = read_state(
+        table,
+        group,
+        Consistency::Strong,
+        Duration::ZERO,
+        |_| Ok(()),
+    );
+    read.await.is_ok()
+}
+
+/// See [`Admin::restore`](crate::admin::Admin::restore).
+pub(crate) fn restore<'a>(
+    table: &'a MemberTable,
+    group: GroupId,
+    backup: Backup<'a>,
+) -> BoxFuture<'a, Result<Version, BackupError>> {
+    Box::pin(read_backup(table, group, backup))
+}
+
+async fn read_backup(
+    table: &MemberTable,
+    group: GroupId,
+    mut backup: Backup<'_>,
+) -> Result<Version, BackupError> {
+    table
+        .find(group)
+        .and_then(|it| it.live_status())
+        .ok_or(BackupError::NotAMember)?;
+    let mut state = Vec::new();
+    let mut record = backup.next().await?;
+    while let BackupRecord::Chunk(chunk) = record {
+        state.push(chunk);
+        record = backup.next().await?;
+    }
+    let bytes = RestoreStep::encode_state(&backup.info().effects, &state);
+    let digest = RestoreStep::digest(&bytes);
+    // The offset after the restored events, if the backup's events are restored.
+    let mut events_end = check_backup(table, group, backup.info(), state, bytes.len() as u64)
+        .await?
+        .then_some(0);
+    // Create the group if it does not exist. If it exists, the creation fails harmlessly, and
+    // the restore commands below wait until the node has joined the group.
+    let _ = force_creation(table, group, true);
+    let mut steps = RestoreSteps {
+        table,
+        group,
+        in_flight: VecDeque::new(),
+        has_parts: false,
+    };
+    while let BackupRecord::Events(batches) = record {
+        if let Some(end) = &mut events_end {
+            steps.send_events(digest, end, batches).await?;
+        }
+        record = backup.next().await?;
+    }
+    if !matches!(record, BackupRecord::End) {
+        return Err(BackupError::Corrupt);
+    }
+    steps.has_parts = true;
+    for start in (0..bytes.len()).step_by(PART_LEN) {
+        let part = RestoreStep::Part {
+            after: start as u64,
+            bytes: bytes.slice(start..bytes.len().min(start + PART_LEN)),
         };
-        while let BackupRecord::Events(batches) = record {
-            if let Some(end) = &mut events_end {
-                steps.send_events(digest, end, batches).await?;
-            }
-            record = backup.next().await?;
-        }
-        if !matches!(record, BackupRecord::End) {
-            return Err(BackupError::Corrupt);
-        }
-        steps.has_parts = true;
-        for start in (0..bytes.len()).step_by(PART_LEN) {
-            let part = RestoreStep::Part {
-                after: start as u64,
-                bytes: bytes.slice(start..bytes.len().min(start + PART_LEN)),
-            };
-            steps.send(&part).await?;
-        }
-        steps.wait_until_at_most(0).await?;
-        let counts_age = self
-            .find(group)
-            .is_some_and(|it| it.settings.counts_downtime);
-        let put = self.send(
-            group,
-            &RestoreStep::Commit {
-                digest,
-                events_end,
-                counts_age,
-            },
-        )?;
-        steps.has_parts = false;
-        let version = outcome(put.await.unwrap_or_default())?;
-        self.0.creation.send(group, GroupInput::Restored);
-        Ok(version)
+        steps.send(&part).await?;
     }
+    steps.wait_until_at_most(0).await?;
+    let counts_age = table
+        .find(group)
+        .is_some_and(|it| it.settings.counts_downtime);
+    let put = submit_step(
+        table,
+        group,
+        &RestoreStep::Commit {
+            digest,
+            events_end,
+            counts_age,
+        },
+    )?;
+    steps.has_parts = false;
+    let version = outcome(put.await.unwrap_or_default())?;
+    table.context().creation.send(group, GroupInput::Restored);
+    Ok(version)
+}
 
-    /// Validates a backup of `len` bytes locally, because members that cannot decode it would stop.
-    /// Returns whether the group's events must be those of the backup.
-    async fn check_backup(
-        &self,
-        group: GroupId,
-        info: &BackupInfo,
-        state: Vec<bytes::Bytes>,
-        len: u64,
-    ) -> Result<bool, BackupError> {
-        // The state is stored in the log, and then in a snapshot. The backup of the replaced state
-        // uses the headroom.
-        let limits = self
-            .0
-            .resources
-            .store
-            .as_ref()
-            .map(|store| store.limits().get());
-        let missing = limits.map_or(0, |it| {
-            it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
-        });
-        let machine = info.machine;
-        let has_events = !info.events().is_empty();
-        let checked = self.read_state(group, Consistency::Weak, COMMAND_TIMEOUT, move |ours| {
+/// Validates a backup of `len` bytes locally, because members that cannot decode it would stop.
+/// Returns whether the group's events must be those of the backup.
+async fn check_backup(
+    table: &MemberTable,
+    group: GroupId,
+    info: &BackupInfo,
+    state: Vec<bytes::Bytes>,
+    len: u64,
+) -> Result<bool, BackupError> {
+    // The state is stored in the log, and then in a snapshot. The backup of the replaced state
+    // uses the headroom.
+    let limits = table
+        .context()
+        .resources
+        .store
+        .as_ref()
+        .map(|store| store.limits().get());
+    let missing = limits.map_or(0, |it| {
+        it.reserve.saturating_add(2 * len).saturating_sub(it.spare)
+    });
+    let machine = info.machine;
+    let has_events = !info.events().is_empty();
+    let checked = read_state(
+        table,
+        group,
+        Consistency::Weak,
+        COMMAND_TIMEOUT,
+        move |ours| {
             if ours.state.signature() != machine {
                 return Err(BackupError::StateMachineMismatch);
             }
@@ -244,64 +256,57 @@ impl Groups {
             let has_room = ours.machine.retained_events().0.end() == 0
                 || ours.machine.status().flags.is_restoring;
             Ok(ours.state.refers_to_events() || (has_events && has_room))
-        });
-        Ok(checked.await?.1)
-    }
+        },
+    );
+    Ok(checked.await?.1)
+}
 
-    fn send(
-        &self,
-        group: GroupId,
-        step: &RestoreStep,
-    ) -> Result<oneshot::ReplyReceiver<Outcomes>, BackupError> {
-        let outcomes = self.submit(group, step.command());
-        outcomes.ok_or(BackupError::NotAMember)
-    }
+fn submit_step(
+    table: &MemberTable,
+    group: GroupId,
+    step: &RestoreStep,
+) -> Result<oneshot::ReplyReceiver<Outcomes>, BackupError> {
+    let outcomes = table
+        .find(group)
+        .and_then(|it| it.submit_for_operator(step.command()));
+    outcomes.ok_or(BackupError::NotAMember)
+}
 
-    /// Submits a command without a handle. Returns `None` if the node is not a member.
-    pub(super) fn submit(
-        &self,
-        group: GroupId,
-        commands: smalti_consensus::entries::Commands,
-    ) -> Option<oneshot::ReplyReceiver<Outcomes>> {
-        self.find(group)?.submit_for_operator(commands)
+/// Runs `read` on the group's state, and returns the group's name with the result.
+async fn read_state<R: Send + 'static>(
+    table: &MemberTable,
+    group: GroupId,
+    consistency: Consistency,
+    timeout: Duration,
+    read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
+) -> Result<(Name, R), BackupError> {
+    let member = table.find(group).ok_or(BackupError::NotAMember)?;
+    if member.is_passive {
+        return Err(BackupError::Unavailable(
+            OperationRefused::Passive.to_string().into(),
+        ));
     }
-
-    /// Runs `read` on the group's state, and returns the group's name with the result.
-    async fn read_state<R: Send + 'static>(
-        &self,
-        group: GroupId,
-        consistency: Consistency,
-        timeout: Duration,
-        read: impl FnOnce(QueryState<'_>) -> Result<R, BackupError> + Send + 'static,
-    ) -> Result<(Name, R), BackupError> {
-        let member = self.find(group).ok_or(BackupError::NotAMember)?;
-        if member.is_passive {
-            return Err(BackupError::Unavailable(
-                OperationRefused::Passive.to_string().into(),
-            ));
-        }
-        let (reply, answer) = oneshot::channel();
-        let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
-            // The caller may have dropped its future.
-            let _ = reply.send(state.map_err(BackupError::from).and_then(read));
-        });
-        let event = Event::Query {
-            query,
-            consistency,
-            timeout,
-        };
-        let name = member.inbox.send(event).then(|| member.name.clone());
-        drop(member);
-        let name = name.ok_or(BackupError::NotAMember)?;
-        let answer = answer.await;
-        let answer = answer.unwrap_or_else(|_| Err(QueryError::Stopped(Stopped::ShutDown).into()));
-        Ok((name, answer?))
-    }
+    let (reply, answer) = oneshot::channel();
+    let query = Box::new(move |state: Result<QueryState<'_>, QueryError>| {
+        // The caller may have dropped its future.
+        let _ = reply.send(state.map_err(BackupError::from).and_then(read));
+    });
+    let event = Event::Query {
+        query,
+        consistency,
+        timeout,
+    };
+    let name = member.inbox.send(event).then(|| member.name.clone());
+    drop(member);
+    let name = name.ok_or(BackupError::NotAMember)?;
+    let answer = answer.await;
+    let answer = answer.unwrap_or_else(|_| Err(QueryError::Stopped(Stopped::ShutDown).into()));
+    Ok((name, answer?))
 }
 
 /// Prevents the removal of the events that a backup has not read yet.
 struct EventPin<'a> {
-    groups: &'a Groups,
+    table: &'a MemberTable,
     group: GroupId,
     store: Arc<EventStore>,
     offset: Arc<AtomicU64>,
@@ -317,7 +322,7 @@ impl EventPin<'_> {
         let offset = offsets.start;
         self.offset.store(offset, Ordering::Relaxed);
         let is_ours = |batch: &EventBatch| lineage.epoch_at(batch.first).0 == Some(batch.epoch);
-        let runtime = self.groups.0.tasks.runtime();
+        let runtime = self.table.context().tasks.runtime();
         let deadline = runtime.now() + REPAIR_TIMEOUT;
         let mut read = self.store.read_pinned(offsets.clone()).await;
         while matches!(read, EventRead::Damaged(_) | EventRead::Failed) && runtime.now() < deadline
@@ -342,7 +347,7 @@ impl EventPin<'_> {
 impl Drop for EventPin<'_> {
     fn drop(&mut self) {
         self.offset.store(u64::MAX, Ordering::Relaxed);
-        self.groups
+        self.table
             .send_event(self.group, Event::Input(Input::EventsUnpinned));
     }
 }
@@ -350,7 +355,7 @@ impl Drop for EventPin<'_> {
 /// The commands of a restore in progress. Dropping it makes the members discard the parts of the
 /// state that they have received.
 struct RestoreSteps<'a> {
-    groups: &'a Groups,
+    table: &'a MemberTable,
     group: GroupId,
     in_flight: VecDeque<oneshot::ReplyReceiver<Outcomes>>,
     has_parts: bool,
@@ -360,7 +365,7 @@ impl RestoreSteps<'_> {
     async fn send(&mut self, step: &RestoreStep) -> Result<(), BackupError> {
         self.wait_until_at_most(PARTS_IN_FLIGHT_MAX - 1).await?;
         self.in_flight
-            .push_back(self.groups.send(self.group, step)?);
+            .push_back(submit_step(self.table, self.group, step)?);
         Ok(())
     }
 
@@ -417,7 +422,7 @@ impl Drop for RestoreSteps<'_> {
                 digest: Digest::from_bytes([0; 32]),
                 events_end: None,
             };
-            drop(self.groups.send(self.group, &step));
+            drop(submit_step(self.table, self.group, &step));
         }
     }
 }
@@ -473,7 +478,9 @@ mod tests {
             panic!("expected exactly one group");
         };
         let mut bytes = Vec::new();
-        let taken = runtime.run(groups.backup(group, &mut bytes)).unwrap();
+        let taken = runtime
+            .run(super::backup(groups.table(), group, &mut bytes))
+            .unwrap();
         insert("bread", 4);
         insert("wine", 9);
         let mut changes = prices.watch(None);
@@ -488,7 +495,9 @@ mod tests {
 
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
         assert_eq!(backup.info(), &taken);
-        let restored = runtime.run(groups.restore(group, backup)).unwrap();
+        let restored = runtime
+            .run(super::restore(groups.table(), group, backup))
+            .unwrap();
         assert_eq!(prices.get("bread"), Some(3));
         assert_eq!(prices.get("wine"), None);
         let lagged = runtime.run(changes.next()).unwrap().unwrap_err();
@@ -500,7 +509,7 @@ mod tests {
         let words = runtime.run(words).unwrap();
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
-        let refused = runtime.run(groups.restore(other, backup));
+        let refused = runtime.run(super::restore(groups.table(), other, backup));
         assert_eq!(refused, Err(BackupError::StateMachineMismatch));
         // A collection of the same kind, but with different element types.
         let names =
@@ -509,7 +518,7 @@ mod tests {
         let known = [group, other];
         let other = groups.joined().into_iter().find(|it| !known.contains(it));
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
-        let refused = runtime.run(groups.restore(other.unwrap(), backup));
+        let refused = runtime.run(super::restore(groups.table(), other.unwrap(), backup));
         assert!(
             matches!(refused, Err(BackupError::Undecodable(_))),
             "{refused:?}"

@@ -14,9 +14,9 @@ use smalti_consensus::ids::Position;
 use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
 use super::handle::Group;
-use super::join::{JoinOptions, LocalReplica};
 use super::machine_service::{self, MachineService, QueryHandler};
 use super::membership::Membership;
+use super::options::{JoinOptions, LocalReplica};
 use super::registry::Groups;
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
@@ -37,6 +37,7 @@ use crate::tickets::{TicketValidator, Validators};
 /// ```
 #[must_use = "the group is not joined until `join` is awaited"]
 pub struct GroupBuilder<M: StateMachine> {
+    pub(in crate::groups) groups: Groups,
     pub(in crate::groups) options: JoinOptions,
     pub(in crate::groups) machine: M,
     queries: Option<QueryHandler<M>>,
@@ -67,16 +68,12 @@ impl Groups {
     /// ```
     pub fn with_key(&self, key: impl Into<GroupKey>) -> GroupBuilder<NoOp> {
         GroupBuilder {
-            options: JoinOptions::new(self.clone(), key.into()),
+            groups: self.clone(),
+            options: JoinOptions::new(self.table().clone(), key.into()),
             machine: NoOp::default(),
             queries: None,
             has_lost_queries: false,
         }
-    }
-
-    /// Returns the consensus settings of groups that do not set their own.
-    pub(crate) fn default_config(&self) -> &Config {
-        &self.0.default_config
     }
 }
 
@@ -102,6 +99,7 @@ impl<M: StateMachine> GroupBuilder<M> {
     /// ```
     pub fn with_state_machine<N: StateMachine>(self, machine: N) -> GroupBuilder<N> {
         GroupBuilder {
+            groups: self.groups,
             options: self.options,
             machine,
             queries: None,
@@ -297,7 +295,7 @@ impl<M: StateMachine> GroupBuilder<M> {
         };
         let name = options.name.unwrap_or_else(|| group.short().into());
         let credentials = GroupCredentials::from_parts(group, keys, options.validators);
-        Ok((options.groups, name, credentials))
+        Ok((self.groups, name, credentials))
     }
 
     /// Prevents this node from creating the group. By default, a node creates the group if a quorum
@@ -391,14 +389,18 @@ impl<M: StateMachine> GroupBuilder<M> {
             feature: Arc::new(MachineService(self.queries)),
             state: Box::new(Adapter::new(self.machine, self.options.config.clone())),
         };
-        open(self.options, replica).await.map(Group::new)
+        open(self.groups, self.options, replica)
+            .await
+            .map(Group::new)
     }
 }
 
 impl GroupBuilder<NoOp> {
     /// Joins the group with a state that handles its own encoding, such as a collection.
     pub(crate) async fn join_with(self, replica: LocalReplica) -> Result<Group, Error> {
-        open(self.options, replica).await.map(Group::new)
+        open(self.groups, self.options, replica)
+            .await
+            .map(Group::new)
     }
 
     /// Makes an in-memory loser of a conflict switch to the winner, even if it has other writes.
@@ -427,16 +429,8 @@ impl GroupBuilder<NoOp> {
 
     /// Declares that the node hosts all groups of this one's family whose names start with
     /// `prefix`.
-    pub(crate) fn declare_host(
-        mut self,
-        prefix: &str,
-        replica: &LocalReplica,
-    ) -> Result<(), Error> {
-        let access = self.options.validate(replica.preference)?;
-        let settings = Arc::new(self.options.settings(prefix.into(), &access, replica));
-        let groups = &self.options.groups;
-        let declared = groups.update(|it| it.supervisor.host(prefix.to_owned(), settings.clone()));
-        declared.map_err(|it| it.into_error(format_args!("failed to host '{prefix}'")))
+    pub(crate) fn declare_host(self, prefix: &str, replica: &LocalReplica) -> Result<(), Error> {
+        self.options.declare_host(prefix, replica)
     }
 
     /// Validates the options as the join of a reader would, and returns the id of the group.
@@ -446,8 +440,11 @@ impl GroupBuilder<NoOp> {
     }
 }
 
-async fn open(options: JoinOptions, replica: LocalReplica) -> Result<Arc<Membership>, Error> {
-    let groups = options.groups.clone();
+async fn open(
+    groups: Groups,
+    options: JoinOptions,
+    replica: LocalReplica,
+) -> Result<Arc<Membership>, Error> {
     let timeout = options.command_timeout;
     Ok(Membership::new(
         groups,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use smalti_base::error::{Error, ErrorKind};
-use smalti_consensus::clients::{CLIENTS_MAX, CONSUMERS_MAX, RESULT_STREAMS};
+use smalti_consensus::clients::{CLIENTS_MAX, CONSUMERS_MAX, RESULT_STREAMS, WATCHES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::runtime::limits::STREAMS_MAX;
@@ -17,6 +17,8 @@ const _: () = assert!(CONSUMERS_MAX + CLIENTS_MAX * (2 + RESULT_STREAMS) < STREA
 pub(in crate::groups) struct ClientSlots {
     clients: Arc<Semaphore>,
     consumers: Arc<Semaphore>,
+    /// The watches of all clients, because a gateway has one budget for each peer.
+    watches: Arc<Semaphore>,
 }
 
 impl Default for ClientSlots {
@@ -24,11 +26,16 @@ impl Default for ClientSlots {
         Self {
             clients: Arc::new(Semaphore::new(CLIENTS_MAX)),
             consumers: Arc::new(Semaphore::new(CONSUMERS_MAX)),
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
         }
     }
 }
 
 impl ClientSlots {
+    pub(in crate::groups) fn watches(&self, count: u32) -> Option<OwnedSemaphorePermit> {
+        self.watches.clone().try_acquire_many_owned(count).ok()
+    }
+
     pub(in crate::groups) fn client(&self) -> Result<OwnedSemaphorePermit, Error> {
         self.clients.clone().try_acquire_owned().map_err(|_| {
             let message = format!(

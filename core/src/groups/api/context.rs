@@ -1,13 +1,15 @@
 //! The services and the settings that all groups of a node share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use smalti_base::id::{PeerId, SecretKey};
+use smalti_base::id::{GroupId, PeerId, SecretKey};
 use smalti_base::time::{Duration, Instant};
 use smalti_consensus::config::{Config, Storage};
-use smalti_consensus::ids::Zone;
+use smalti_consensus::ids::{Generation, Zone};
+use smalti_discovery::Catalog;
 use tokio_util::sync::CancellationToken;
 
 use crate::connections::Connections;
@@ -52,6 +54,25 @@ pub(crate) struct GroupsContext {
 }
 
 impl GroupsContext {
+    /// Returns the nodes that store the log of each group, including the local node. The entry of a
+    /// failed node can still list a generation that was deleted, which is omitted.
+    pub(crate) fn members_by_group(&self, catalog: &Catalog) -> BTreeMap<GroupId, Vec<PeerId>> {
+        let deletions = self.resources.deletions();
+        let mut members: BTreeMap<GroupId, Vec<PeerId>> = BTreeMap::new();
+        for entry in catalog.iter() {
+            for (group, info) in entry.groups() {
+                let is_deleted = |it| deletions.get(group).is_some_and(|all| all.contains(&it));
+                if info
+                    .generation
+                    .is_some_and(|it| !is_deleted(Generation(it)))
+                {
+                    members.entry(*group).or_default().push(*entry.id());
+                }
+            }
+        }
+        members
+    }
+
     pub(in crate::groups) fn rng(&self) -> ChaCha8Rng {
         ChaCha8Rng::from_seed(self.tasks.runtime().seed("group"))
     }

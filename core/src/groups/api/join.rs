@@ -1,40 +1,35 @@
 //! The steps of joining a group, independent of the state machine type.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
-use smalti_base::error::{Error, ErrorKind, context, invalid_input, shutting_down};
+use smalti_base::error::{Error, ErrorKind, context, shutting_down};
 use smalti_base::id::{GroupId, Incarnation};
 use smalti_base::sync::IgnorePoison;
-use smalti_base::text::Name;
-use smalti_base::time::Duration;
-use smalti_consensus::application::ReplicatedState;
-use smalti_consensus::config::{Config, LeadershipPreference, Storage};
+use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::creation::{GroupInput, GroupSettings, Prover};
 use smalti_consensus::driver::{Identity, Input, MemberOptions};
 use smalti_consensus::entries::Difference;
 use smalti_consensus::group::GroupMachine;
-use smalti_consensus::ids::{LocalName, NodeName, Position};
-use smalti_consensus::keys::{GroupKey, WriteAccess, WriteKey, WriteVerifier};
+use smalti_consensus::ids::{LocalName, NodeName};
+use smalti_consensus::keys::WriteAccess;
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
 use tokio::sync::{broadcast, mpsc};
 
-use super::commands::COMMAND_TIMEOUT;
 use super::context::GroupsContext;
-use super::feature::{Feature, MemberData};
+use super::feature::MemberData;
 use super::local::LocalMember;
+use super::options::{JoinOptions, LocalReplica};
 use super::records;
-use super::registry::Groups;
 use super::stored::GroupDescriptor;
 use super::supervision::Claim;
 use super::table::Answer;
-use crate::groups::Retention;
+use super::table::MemberTable;
 use crate::groups::admin::authorization::Keyring;
-use crate::groups::error::{Stopped, empty_key};
+use crate::groups::error::Stopped;
 use crate::groups::state::guarded::GuardedState;
 use crate::groups::status::GroupStatus;
 use crate::groups::status::event::GroupEvent;
-use crate::groups::supervisor::{ContentType, Decision, Ending, Joiner, MemberSettings, Refusal};
+use crate::groups::supervisor::{Decision, Ending, Joiner, MemberSettings, Refusal};
 use crate::groups::worker::announcement::Announcement;
 use crate::groups::worker::inbox::{Event, Mailbox, MemberInbox, MessageBytes};
 use crate::groups::worker::storage::GroupStorage;
@@ -46,47 +41,8 @@ use crate::store::events::reader::EventStore;
 use crate::store::events::writer::EventWriter;
 use crate::store::{GroupStore, retry_briefly};
 use crate::task::events::BACKLOG;
-use crate::tickets::{Gate, Validators};
+use crate::tickets::Gate;
 use crate::watch;
-
-/// The options for joining a group, except for the state machine.
-pub(in crate::groups) struct JoinOptions {
-    pub(in crate::groups) groups: Groups,
-    /// The group's name in logs and metrics.
-    pub(in crate::groups) name: Option<Name>,
-    pub(in crate::groups) key: GroupKey,
-    /// See [`GroupBuilder::in_family`](crate::groups::GroupBuilder::in_family).
-    pub(super) family: Option<GroupKey>,
-    pub(in crate::groups) write_key: Option<WriteKey>,
-    pub(super) write_verifier: Option<WriteVerifier>,
-    pub(super) persists_write_key: bool,
-    pub(super) joiner: Joiner,
-    pub(in crate::groups) config: Config,
-    /// `None` selects the [default](Self::storage).
-    pub(super) requested_storage: Option<Storage>,
-    pub(in crate::groups) retention: Retention,
-    pub(super) counts_downtime: bool,
-    pub(super) discards_on_conflict: bool,
-    pub(super) join_only: bool,
-    pub(in crate::groups) command_timeout: Duration,
-    /// The tickets that members must have.
-    pub(in crate::groups) validators: Validators,
-    /// The log entries whose commands are skipped.
-    pub(in crate::groups) skipped: BTreeSet<Position>,
-}
-
-/// This node's initial replica of a group.
-pub(crate) struct LocalReplica {
-    pub(crate) state: Box<dyn ReplicatedState>,
-    /// `None` if the application opens the replica only to read it.
-    pub(crate) preference: Option<LeadershipPreference>,
-    /// The application version that this node announces.
-    pub(crate) version: u32,
-    /// The type of the contents. If this is set, the join may share a running member with the same
-    /// type and settings. It then uses neither `state` nor `feature`.
-    pub(crate) contents: Option<ContentType>,
-    pub(crate) feature: Arc<dyn Feature>,
-}
 
 /// The result of a join. The node may leave the group once it is dropped.
 pub(in crate::groups) struct JoinedMember {
@@ -96,29 +52,6 @@ pub(in crate::groups) struct JoinedMember {
 }
 
 impl JoinOptions {
-    /// Returns the default options of an application.
-    pub(in crate::groups) fn new(groups: Groups, key: GroupKey) -> Self {
-        Self {
-            name: key.name().map(Name::from),
-            key,
-            family: None,
-            write_key: None,
-            write_verifier: None,
-            persists_write_key: false,
-            joiner: Joiner::Application,
-            config: groups.context().default_config.clone(),
-            requested_storage: None,
-            retention: Retention::default(),
-            counts_downtime: false,
-            discards_on_conflict: false,
-            join_only: false,
-            command_timeout: COMMAND_TIMEOUT,
-            validators: Validators::default(),
-            skipped: BTreeSet::new(),
-            groups,
-        }
-    }
-
     /// Joins the group. See [`GroupBuilder::join`](crate::groups::GroupBuilder::join).
     ///
     /// The future is boxed so that it is compiled in this crate. The future of an `async fn`, with
@@ -136,7 +69,7 @@ impl JoinOptions {
         self.check_adopted_storage(group, replica.preference)?;
         let name = self.name_of(group);
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
-        let mut claim = Claim::new(&self.groups, group);
+        let mut claim = Claim::new(&self.table, group);
         let request = claim.request(self.joiner, settings.clone(), self.join_only);
         let Answer {
             decision,
@@ -165,32 +98,6 @@ impl JoinOptions {
         })
     }
 
-    /// Returns the settings of a member with these options, which must have been validated.
-    pub(super) fn settings(
-        &self,
-        name: Name,
-        access: &WriteAccess,
-        replica: &LocalReplica,
-    ) -> MemberSettings {
-        let verifier = access.verifier();
-        MemberSettings {
-            name,
-            family: self
-                .family
-                .as_ref()
-                .map(|it| it.group_id(verifier.as_ref())),
-            contents: replica.contents,
-            signature: replica.state.signature(),
-            version: replica.version,
-            config: self.config.clone(),
-            counts_downtime: self.counts_downtime,
-            persists_write_key: self.persists_write_key,
-            validators: self.validators.clone(),
-            preference: replica.preference,
-            retention: self.retention,
-        }
-    }
-
     /// Starts a member, which the supervisor must have permitted.
     async fn start(
         self,
@@ -204,7 +111,7 @@ impl JoinOptions {
         let guard = self.register(group, access, settings, sender, &notices);
         let member = guard.member.clone();
         if self.joiner == Joiner::Application && member.settings.contents.is_some() {
-            warn_of_other_secrets(&self.groups, &member);
+            warn_of_other_secrets(&self.table, &member);
         }
         self.join_creation(&member);
 
@@ -224,7 +131,7 @@ impl JoinOptions {
             }
         })?;
 
-        let node = self.groups.context();
+        let node = self.table.context();
         *member.version_limit.lock().ignore_poison() = machine.version_limit();
         // The supervisor may decide before the worker's first turn, and must know of stored data.
         member.status.send_modify(|status| {
@@ -245,7 +152,7 @@ impl JoinOptions {
         let replaced = store
             .as_ref()
             .filter(|_| self.joiner != Joiner::Store)
-            .and_then(|store| records::remember(&self.groups, store, group, descriptor));
+            .and_then(|store| records::remember(&self.table, store, group, descriptor));
         let parts = GroupWorkerParts {
             machine,
             events,
@@ -260,55 +167,12 @@ impl JoinOptions {
             after_leaving: Incarnation::from_rng(&mut node.rng()),
         };
         // The worker may end immediately, which must not precede this call.
-        self.groups.mark_started(group, data.clone());
+        self.table.mark_started(group, data.clone());
         let worker = Box::new(GroupWorker::new(node.clone(), member.clone(), parts));
         node.tasks
             .spawn("group", run_worker(worker, guard, replaced));
         data.feature.start(&member);
         Ok((member, data))
-    }
-
-    /// Validates the keys, and returns the group's verifier if the group has a write key.
-    pub(super) fn verifier(&self) -> Result<Option<WriteVerifier>, Error> {
-        if self.key.is_empty() || self.write_key.as_ref().is_some_and(WriteKey::is_empty) {
-            return Err(empty_key());
-        }
-        let of_key = self.write_key.as_ref().map(WriteKey::verifier);
-        match (of_key, self.write_verifier) {
-            (Some(expected), Some(actual)) if actual != expected => Err(invalid_input(format!(
-                "the write key has the verifier {expected}, which does not match the configured \
-                 verifier {actual}; set only one of them, or use the key's verifier"
-            ))),
-            _ => Ok(of_key.or(self.write_verifier)),
-        }
-    }
-
-    /// Completes and validates the options of a member with this `preference`, and returns the
-    /// group's write policy.
-    pub(super) fn validate(
-        &mut self,
-        preference: Option<LeadershipPreference>,
-    ) -> Result<WriteAccess, Error> {
-        let variation = self.groups.0.tasks.runtime().variation();
-        variation.apply_to(&mut self.config);
-        self.config.storage = self.storage();
-        self.config
-            .validate()
-            .map_err(|error| context("invalid consensus configuration", error))?;
-        self.validate_storage(preference)?;
-        let access = match (self.verifier()?, self.write_key.take()) {
-            (_, Some(key)) => WriteAccess::Writer(key),
-            (None, None) => WriteAccess::Open,
-            (Some(_), None) => {
-                return Err(Error::new(
-                    ErrorKind::PermissionDenied,
-                    "a replica requires the write key, but only its verifier is set; provide the \
-                     write key, or connect as a client",
-                ));
-            }
-        };
-        self.require_data_dir(self.key.group_id(access.verifier().as_ref()))?;
-        Ok(access)
     }
 
     /// Creates the record of the member, and adds it to the node's table.
@@ -320,7 +184,7 @@ impl JoinOptions {
         events: mpsc::UnboundedSender<Event>,
         notices: &broadcast::Sender<GroupEvent>,
     ) -> EntryGuard {
-        let node = self.groups.context();
+        let node = self.table.context();
         let name = settings.name.clone();
         let member = Arc::new(LocalMember {
             group,
@@ -338,9 +202,9 @@ impl JoinOptions {
             ended: watch::Sender::new(false),
             event_store: OnceLock::new(),
         });
-        self.groups.register(member.clone());
+        self.table.register(member.clone());
         EntryGuard {
-            groups: self.groups.clone(),
+            table: self.table.clone(),
             member,
             failure: Ending::Failed,
         }
@@ -348,7 +212,7 @@ impl JoinOptions {
 
     /// Adds the group to the node's group creation.
     fn join_creation(&self, member: &LocalMember) {
-        let node = self.groups.context();
+        let node = self.table.context();
         let Keyring { key, access, gate } = &member.keyring;
         let settings = GroupSettings {
             name: member.name.clone().into(),
@@ -375,7 +239,7 @@ impl JoinOptions {
         replica: LocalReplica,
         recovered: Option<Recovered>,
     ) -> Result<GroupMachine, Error> {
-        let node = &self.groups.0;
+        let node = self.table.context();
         let identity = Identity {
             group,
             peer: node.local,
@@ -436,11 +300,11 @@ impl JoinOptions {
     /// Enables group creation once this node has a ticket that its own validators accept. If a node
     /// without a valid ticket created the group, no other node would join the group.
     fn await_own_ticket(&self, group: GroupId, gate: &Gate) {
-        let local = self.groups.0.local;
-        let creation = self.groups.0.creation.clone();
+        let local = self.table.context().local;
+        let creation = self.table.context().creation.clone();
         gate.request_decision(&local);
         let mut decisions = gate.decisions();
-        let tasks = &self.groups.0.tasks;
+        let tasks = &self.table.context().tasks;
         tasks.spawn("await own ticket", async move {
             // Fails if the node leaves the group first.
             let admitted = decisions.wait_for(|it| it.get(&local) == Some(&true));
@@ -448,10 +312,6 @@ impl JoinOptions {
                 creation.send(group, GroupInput::Admitted);
             }
         });
-    }
-
-    pub(super) fn name_of(&self, group: GroupId) -> Name {
-        self.name.clone().unwrap_or_else(|| group.short().into())
     }
 
     fn store_failed(&self, group: GroupId, error: StorageError) -> Error {
@@ -468,15 +328,15 @@ impl JoinOptions {
         mailbox: Arc<Mailbox>,
     ) -> Result<(Option<GroupStore>, Option<Recovered>), Error> {
         let is_durable = self.config.storage == Storage::Durable;
-        let Some(store) = &self.groups.0.resources.store else {
+        let Some(store) = &self.table.context().resources.store else {
             return Ok((None, None));
         };
-        self.groups.lock().stored.protect_record(group);
+        self.table.lock().stored.protect_record(group);
         let open = || {
             let mailbox = mailbox.clone();
             store.open(group, Box::new(move |result| mailbox.stored(result)))
         };
-        let opened = retry_briefly(&self.groups.0.tasks, open).await;
+        let opened = retry_briefly(&self.table.context().tasks, open).await;
         let (store, recovered) = opened.map_err(|error| self.store_failed(group, error))?;
         let has_data = |it: &Recovered| it.hard_state.generation.is_some() || it.is_suspended();
         if recovered.as_ref().is_some_and(has_data)
@@ -500,15 +360,15 @@ impl JoinOptions {
         }
         // Safety: the log also records the requirement, but a suspended member may have lost it.
         let ours = !self.validators.is_empty();
-        let differs = self.groups.lock().stored.existing(group)?.requires_tickets != ours;
+        let differs = self.table.lock().stored.existing(group)?.requires_tickets != ours;
         differs.then_some(Refusal::Incompatible(Difference::Tickets { ours }))
     }
 }
 
 /// Logs a warning if the store holds another group with the name and the signature of `member`. The
 /// secrets are part of a group's id, so a wrong secret opens a different, empty collection.
-fn warn_of_other_secrets(groups: &Groups, member: &LocalMember) {
-    let Some(other) = groups.lock().stored.namesake(member) else {
+fn warn_of_other_secrets(table: &MemberTable, member: &LocalMember) {
+    let Some(other) = table.lock().stored.namesake(member) else {
         return;
     };
     tracing::warn!(
@@ -582,7 +442,7 @@ async fn run_worker(
     let group = guard.member.group;
     let name = &guard.member.name;
     if let Some((store, cleanup)) = store
-        && let Err(error) = records::clean_up(&guard.groups, store, group, cleanup, replaced).await
+        && let Err(error) = records::clean_up(&guard.table, store, group, cleanup, replaced).await
     {
         tracing::error!(
             group = %name,
@@ -598,7 +458,7 @@ async fn run_worker(
     }
     if let Some(departed) = departed {
         let Keyring { key, access, .. } = guard.member.keyring.clone();
-        let multiplexer = &guard.groups.context().multiplexer;
+        let multiplexer = &guard.table.context().multiplexer;
         multiplexer.respond_as_departed(departed, group, key, access);
     }
     drop(guard);
@@ -606,7 +466,7 @@ async fn run_worker(
 
 /// A guard that keeps a member in the node's table until it is dropped.
 struct EntryGuard {
-    groups: Groups,
+    table: MemberTable,
     member: Arc<LocalMember>,
     /// The ending if the member stops with an error.
     failure: Ending,
@@ -614,8 +474,8 @@ struct EntryGuard {
 
 impl Drop for EntryGuard {
     fn drop(&mut self) {
-        self.groups.context().creation.leave(self.member.group);
-        self.groups.unregister(&self.member, self.failure);
+        self.table.context().creation.leave(self.member.group);
+        self.table.unregister(&self.member, self.failure);
         self.member.ended.send_replace(true);
     }
 }

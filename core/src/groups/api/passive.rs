@@ -14,9 +14,9 @@ use smalti_consensus::driver::Input;
 use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 
 use super::feature::InactiveFeature;
-use super::join::{JoinOptions, LocalReplica};
-use super::registry::Groups;
+use super::options::{JoinOptions, LocalReplica};
 use super::stored::{DormantGroup, GroupDescriptor};
+use super::table::MemberTable;
 use crate::groups::state::passive::PassiveState;
 use crate::groups::supervisor::Joiner;
 use crate::groups::worker::inbox::Event;
@@ -27,15 +27,15 @@ const PASSIVE_DELAY: Duration = Duration::from_millis(500);
 
 /// Starts a passive member for each stored group that has no member. Apart from the start of the
 /// node, this is necessary if a join has stopped a member and has then failed.
-pub(in crate::groups) async fn resume_stored_groups(groups: Groups) {
-    let node = groups.context();
-    let mut ended = groups.watch_ended_members();
+pub(in crate::groups) async fn resume_stored_groups(table: MemberTable) {
+    let node = table.context();
+    let mut ended = table.watch_ended_members();
     let mut reported = BTreeMap::new();
     loop {
         node.tasks
             .sleep(PASSIVE_DELAY, "resume stored groups")
             .await;
-        let dormant = groups.dormant_groups();
+        let dormant = table.dormant_groups();
         for (group, DormantGroup { name, reason }) in &dormant {
             if !reported.contains_key(group) && !node.shutdown.is_cancelled() {
                 tracing::warn!(
@@ -47,9 +47,9 @@ pub(in crate::groups) async fn resume_stored_groups(groups: Groups) {
         }
         reported = dormant;
         // Liveness: the group still counts this node as a voter, and a disk can recover.
-        let failed = groups.lock().stored.disk_failures();
-        for group in groups.groups_to_resume().into_iter().chain(failed) {
-            resume(&groups, group).await;
+        let failed = table.lock().stored.disk_failures();
+        for group in table.groups_to_resume().into_iter().chain(failed) {
+            resume(&table, group).await;
         }
         if node.shutdown.is_cancelled() {
             return;
@@ -61,27 +61,27 @@ pub(in crate::groups) async fn resume_stored_groups(groups: Groups) {
 }
 
 /// Starts the passive member of a stored group, and records the result.
-async fn resume(groups: &Groups, group: GroupId) {
+async fn resume(table: &MemberTable, group: GroupId) {
     // The descriptor may have changed while the previous member was starting.
-    let descriptor = groups.lock().stored.get(group).cloned();
+    let descriptor = table.lock().stored.get(group).cloned();
     let joined = match descriptor {
-        Some(Ok(it)) if it.dormancy().is_none() => join(groups, it).await,
+        Some(Ok(it)) if it.dormancy().is_none() => join(table, it).await,
         Some(Err(error)) => Err(Error::new(ErrorKind::Incompatible, error)),
         _ => Ok(()),
     };
     let is_failure =
         |it: &Error| !matches!(it.kind(), ErrorKind::AlreadyExists | ErrorKind::Stopped);
     let Some(error) = joined.err().filter(is_failure) else {
-        return groups.lock().stored.clear_failure(group);
+        return table.lock().stored.clear_failure(group);
     };
-    if groups.lock().stored.record_failure(group, error.kind()) {
+    if table.lock().stored.record_failure(group, error.kind()) {
         tracing::error!(group = %group.short(), %error, "failed to start a stored group");
-        groups.0.members_changed.send_replace(());
+        table.0.members_changed.send_replace(());
     }
 }
 
-async fn join(groups: &Groups, stored: GroupDescriptor) -> Result<(), Error> {
-    let defaults = JoinOptions::new(groups.clone(), GroupKey::from_bytes(stored.key));
+async fn join(table: &MemberTable, stored: GroupDescriptor) -> Result<(), Error> {
+    let defaults = JoinOptions::new(table.clone(), GroupKey::from_bytes(stored.key));
     let mut config = defaults
         .config
         .with_max_voters(stored.max_voters)

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
 
-use super::registry::Groups;
 use super::supervision::Claim;
+use super::table::MemberTable;
 use crate::discovery::cli::lasting_peers;
 use crate::groups::status::health::{ReadinessScope, Unavailable};
 use crate::groups::status::metrics::GroupMetrics;
@@ -26,14 +26,25 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// another node usually takes less time.
 const REVIEWS_BEFORE_WARNING: u32 = 3;
 
-/// The progress of a node's startup, which ends when the node first reports that it is ready.
-#[derive(Default)]
-pub(super) struct Startup {
-    has_ended: AtomicBool,
-    /// Each clone is held by a task that is looking for groups to host.
-    searches: Arc<()>,
-    /// Each clone is held by a host whose settings do not fit a group that the node stores.
-    misfits: Arc<()>,
+/// Decides whether the node is ready. Its startup ends when it first reports that it is.
+pub(crate) struct Readiness {
+    table: MemberTable,
+    has_started: AtomicBool,
+    /// Each [`StartupDelay`] has a clone.
+    delays: Arc<()>,
+    /// Each [`ReadinessBlock`] has a clone.
+    blocks: Arc<()>,
+}
+
+/// A guard that keeps a starting node unready, while a task looks for groups to host.
+pub(crate) struct StartupDelay {
+    _counted: Arc<()>,
+}
+
+/// A guard that keeps the node unready even after its startup, while the settings of a host do not
+/// fit a stored group.
+pub(crate) struct ReadinessBlock {
+    _counted: Arc<()>,
 }
 
 /// The metrics of a node's groups.
@@ -43,15 +54,26 @@ pub(crate) struct GroupsMetrics {
     pub(crate) is_joining: bool,
 }
 
-impl Groups {
-    /// Returns a guard that keeps a starting node unready while it looks for groups to host.
-    pub(crate) fn delay_startup(&self) -> Arc<()> {
-        self.0.startup.searches.clone()
+impl Readiness {
+    pub(in crate::groups) fn new(table: MemberTable) -> Self {
+        Self {
+            table,
+            has_started: AtomicBool::new(false),
+            delays: Arc::default(),
+            blocks: Arc::default(),
+        }
     }
 
-    /// Returns a guard that keeps the node unready, even if its startup has ended.
-    pub(crate) fn block_readiness(&self) -> Arc<()> {
-        self.0.startup.misfits.clone()
+    pub(crate) fn delay_startup(&self) -> StartupDelay {
+        StartupDelay {
+            _counted: self.delays.clone(),
+        }
+    }
+
+    pub(crate) fn block(&self) -> ReadinessBlock {
+        ReadinessBlock {
+            _counted: self.blocks.clone(),
+        }
     }
 
     /// Returns the status and the metrics of each group, and ends the startup if the node is ready.
@@ -59,19 +81,18 @@ impl Groups {
     /// The startup ends only when readiness is reported. It would otherwise end between two groups
     /// that the application opens sequentially.
     pub(crate) fn report_metrics(&self) -> GroupsMetrics {
-        let startup = &self.0.startup;
-        let is_starting = !startup.has_ended.load(Ordering::Relaxed);
+        let node = self.table.context();
+        let is_starting = !self.has_started.load(Ordering::Relaxed);
         let is_searching = is_starting
-            && (Arc::strong_count(&startup.searches) > 1 || !self.groups_to_resume().is_empty());
-        let is_joining = is_searching || Arc::strong_count(&startup.misfits) > 1;
+            && (Arc::strong_count(&self.delays) > 1 || !self.table.groups_to_resume().is_empty());
+        let is_joining = is_searching || Arc::strong_count(&self.blocks) > 1;
         let groups = self.metrics();
         if is_starting && !is_joining && !groups.iter().any(|it| it.blocks_readiness) {
-            let uptime = self.0.tasks.runtime().now().since(self.0.started_at);
-            let supervisor = &self.lock().supervisor;
+            let uptime = node.tasks.runtime().now().since(node.started_at);
+            let supervisor = &self.table.lock().supervisor;
             let has_groups =
                 supervisor.has_hosts() || groups.iter().any(|it| supervisor.is_open(&it.group));
-            startup
-                .has_ended
+            self.has_started
                 .fetch_or(has_groups || uptime >= STARTUP_MAX, Ordering::Relaxed);
         }
         GroupsMetrics { groups, is_joining }
@@ -79,15 +100,16 @@ impl Groups {
 
     /// Returns the status and the metrics of each group.
     pub(crate) fn metrics(&self) -> Vec<GroupMetrics> {
-        let store = self.0.resources.store.as_ref();
+        let node = self.table.context();
+        let store = node.resources.store.as_ref();
         let stall = store.and_then(Store::stall);
         let is_full = store.is_some_and(Store::is_exhausted);
-        let pause = self.0.connections.liveness().last_pause();
+        let pause = node.connections.liveness().last_pause();
         let resumed_at = pause.map_or(Instant::ZERO, |pause| pause.end);
-        let is_starting = !self.0.startup.has_ended.load(Ordering::Relaxed);
-        let is_alone = lasting_peers(&self.0.discovery.catalog()).next().is_none();
-        let now = self.0.tasks.runtime().now();
-        let metrics = self.list().into_iter().map(|member| {
+        let is_starting = !self.has_started.load(Ordering::Relaxed);
+        let is_alone = lasting_peers(&node.discovery.catalog()).next().is_none();
+        let now = node.tasks.runtime().now();
+        let metrics = self.table.list().into_iter().map(|member| {
             let status = member.status.get();
             let read_stall = member
                 .event_store
@@ -129,11 +151,12 @@ impl Groups {
     }
 
     /// Logs lasting problems that do not affect readiness, and ends the members that are unused.
-    pub(super) async fn review_groups(self) {
+    pub(in crate::groups) async fn review_groups(self: Arc<Self>) {
+        let node = self.table.context();
         let mut under_replicated = Streaks::default();
         let mut leaderless = Streaks::default();
         loop {
-            self.0.tasks.sleep(REVIEW_INTERVAL, "review groups").await;
+            node.tasks.sleep(REVIEW_INTERVAL, "review groups").await;
             self.abandon_unused_groups().await;
             let groups = self.metrics();
             for group in under_replicated.update(&groups, |it| it.is_under_replicated) {
@@ -152,17 +175,19 @@ impl Groups {
 
     /// Ends each member that has neither a handle nor a generation, unless it can join one.
     async fn abandon_unused_groups(&self) {
+        let node = self.table.context();
         let forming = self
+            .table
             .list()
             .into_iter()
             .filter(|it| it.status.borrow().generation.is_none());
         let mut forming = Vec::from_iter(forming.map(|it| it.group));
         if !forming.is_empty() {
-            let existing = self.members_by_group(&self.0.discovery.catalog());
+            let existing = node.members_by_group(&node.discovery.catalog());
             forming.retain(|group| !existing.contains_key(group));
         }
         for group in forming {
-            let claim = Claim::new(self, group);
+            let claim = Claim::new(&self.table, group);
             let answer = claim.submit(Input::Abandon).await;
             if let (Decision::Share, Some(member)) = (answer.decision, answer.member) {
                 member.inbox.send(Event::Abandon(Box::new(claim)));

@@ -1,44 +1,39 @@
-//! The registry of a node's groups, which tracks their catalog state and shuts them down.
+//! The entry point to a node's groups, which starts their components and shuts them down.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use smalti_base::id::{GroupId, PeerId, SecretKey};
+use smalti_base::Error;
+use smalti_base::id::{GroupId, SecretKey};
 use smalti_base::time::Duration;
 use smalti_consensus::bonds;
 use smalti_consensus::config::Storage;
-use smalti_consensus::creation::{GroupInput, Waiting};
-use smalti_consensus::driver::Input;
-use smalti_consensus::ids::{Generation, Position, Zone};
-use smalti_discovery::{Catalog, PeerEntry, Selection};
-use tokio::sync::{Notify, Semaphore};
+use smalti_consensus::ids::Zone;
 use tokio_util::sync::CancellationToken;
 
+use super::advertised::watch_catalog;
 use super::client_links::RequestedLinks;
 use super::client_slots::ClientSlots;
-use super::commands::COMMAND_TIMEOUT;
 use super::context::GroupsContext;
-
-use super::readiness::Startup;
-use super::table::TableState;
+use super::departure;
+use super::disk::DiskMonitor;
+use super::limits::{announce_limits, announce_turns};
+use super::passive::resume_stored_groups;
+use super::readiness::Readiness;
+use super::table::MemberTable;
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
-use crate::groups::Stopped;
-use crate::groups::admin::operation::{Operation, OperationRefused};
 use crate::groups::admin::skipped::SkippedEntries;
 use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;
 use crate::groups::creation::{self, Creation};
-use crate::groups::worker::inbox::Event;
+use crate::groups::status::metrics::DiskMetrics;
 use crate::groups::worker::resources::{CACHE_BYTES, NodeResources};
-use crate::runtime::oneshot;
 use crate::store::Store;
 use crate::streams::Streams;
 use crate::task::Tasks;
 use crate::tickets::Gates;
-use crate::watch;
 
 /// How long a node that shuts down waits until its bootstrap peers have its leave messages.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,29 +51,15 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]
-pub struct Groups(pub(in crate::groups) Arc<GroupsShared>);
+pub struct Groups(Arc<GroupsShared>);
 
-pub(in crate::groups) struct GroupsShared {
-    context: Arc<GroupsContext>,
-    /// The watches of all clients, because a gateway has one budget for each peer.
-    pub(in crate::groups) watch_slots: Arc<Semaphore>,
-    pub(in crate::groups) client_slots: ClientSlots,
-    pub(in crate::groups) requested_links: RequestedLinks,
-    pub(super) startup: Startup,
-    pub(super) state: Mutex<TableState>,
-    /// Notified when a group is added.
-    pub(super) added: Notify,
-    pub(super) member_ended: watch::Sender<()>,
-    /// Changes whenever a member may have started or ended, or is no longer about to start.
-    pub(super) members_changed: watch::Sender<()>,
-}
-
-impl std::ops::Deref for GroupsShared {
-    type Target = GroupsContext;
-
-    fn deref(&self) -> &GroupsContext {
-        &self.context
-    }
+struct GroupsShared {
+    table: MemberTable,
+    readiness: Arc<Readiness>,
+    /// `None` if the node has no store.
+    disk: Option<DiskMonitor>,
+    client_slots: ClientSlots,
+    requested_links: RequestedLinks,
 }
 
 /// The dependencies and settings of a node's groups.
@@ -105,7 +86,7 @@ pub(crate) struct GroupsSetup<'a> {
     pub(crate) consensus: smalti_consensus::config::Config,
 }
 
-/// Starts the bond multiplexer and group creation, and returns an empty registry.
+/// Starts the bond multiplexer, group creation, and the background tasks of groups.
 pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
     let tasks = setup.tasks.child();
     let multiplexer = BondMultiplexer::start(
@@ -127,7 +108,7 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         setup.creation,
     );
     let cache_bytes = setup.cache_bytes.unwrap_or(CACHE_BYTES);
-    let context = Arc::new(GroupsContext {
+    let context = GroupsContext {
         tasks: tasks.clone(),
         clients: tasks.child(),
         local: setup.secret_key.peer_id(),
@@ -153,21 +134,38 @@ pub(crate) fn start(setup: GroupsSetup<'_>) -> Groups {
         zone: setup.zone,
         started_at: tasks.runtime().now(),
         shutdown: CancellationToken::new(),
+    };
+    start_components(MemberTable::new(context, setup.descriptors))
+}
+
+fn start_components(table: MemberTable) -> Groups {
+    let GroupsContext {
+        tasks, resources, ..
+    } = &**table.context();
+    let readiness = Arc::new(Readiness::new(table.clone()));
+    tasks.spawn("surroundings of groups", watch_catalog(table.clone()));
+    let share = resources.cache_share.subscribe();
+    tasks.spawn("distribute memory", announce_limits(table.clone(), share));
+    tasks.spawn("review groups", readiness.clone().review_groups());
+    let disk = resources.store.clone().map(|store| {
+        tasks.spawn("resume stored groups", resume_stored_groups(table.clone()));
+        let space = store.limits().subscribe();
+        let cramped = resources.cramped.subscribe();
+        tasks.spawn("announce free space", announce_limits(table.clone(), space));
+        tasks.spawn(
+            "announce needed space",
+            announce_limits(table.clone(), cramped),
+        );
+        tasks.spawn("announce turns", announce_turns(table.clone()));
+        DiskMonitor::start(table.clone(), store)
     });
-    let groups = Groups(Arc::new(GroupsShared {
-        context,
-        watch_slots: Arc::new(Semaphore::new(smalti_consensus::clients::WATCHES_MAX)),
+    Groups(Arc::new(GroupsShared {
+        table,
+        readiness,
+        disk,
         client_slots: ClientSlots::default(),
         requested_links: RequestedLinks::default(),
-        startup: Startup::default(),
-        state: Mutex::new(TableState::new(setup.descriptors)),
-        added: Notify::new(),
-        member_ended: watch::Sender::new(()),
-        members_changed: watch::Sender::new(()),
-    }));
-    tasks.spawn("surroundings of groups", groups.clone().watch_catalog());
-    groups.start_maintenance();
-    groups
+    }))
 }
 
 impl Groups {
@@ -175,270 +173,130 @@ impl Groups {
     /// the durable and hosted groups of which the application has no handle.
     #[must_use]
     pub fn joined(&self) -> Vec<GroupId> {
-        self.joined_groups()
+        self.table().joined_groups()
     }
 
     /// Returns the bootstrap peers that this node cannot reach, each with its name, address or id
     /// and the duration of the outage. A node that uses no group may not monitor its list.
     #[must_use]
     pub fn unreachable_bootstrap_peers(&self) -> Vec<(String, Duration)> {
-        let now = self.0.tasks.runtime().now();
-        let peers = self.0.creation.unreachable().into_iter();
+        let now = self.tasks().runtime().now();
+        let peers = self.context().creation.unreachable().into_iter();
         peers
             .map(|(peer, since)| (peer, now.since(since)))
             .collect()
     }
 
-    /// See [`Admin::create`](crate::admin::Admin::create).
-    pub(crate) fn force_creation(
-        &self,
-        group: GroupId,
-        is_restore: bool,
-    ) -> Result<(), OperationRefused> {
-        let status = self
-            .find(group)
-            .and_then(|it| it.live_status())
-            .ok_or(OperationRefused::NotAMember)?;
-        match status.waiting {
-            _ if status.flags.is_passive => Err(OperationRefused::Passive),
-            // The node may have a generation that it cannot confirm without the operator.
-            None | Some(Waiting::Restore | Waiting::CreatedAgain { .. })
-                if status.generation.is_some() =>
-            {
-                Err(OperationRefused::Exists)
-            }
-            _ if status.generation.is_some() && is_restore => Err(OperationRefused::Exists),
-            Some(waiting) if waiting.names_live_node() => Err(OperationRefused::Exists),
-            None | Some(Waiting::Searching | Waiting::Ticket) => Err(OperationRefused::NotWaiting),
-            Some(_) => {
-                self.0
-                    .creation
-                    .send(group, GroupInput::Force { is_restore });
-                Ok(())
-            }
-        }
+    /// Leaves a group permanently, and deletes this node's copy of its data.
+    ///
+    /// This is [`GroupAdmin::leave`](crate::groups::GroupAdmin::leave) for a group of which the
+    /// application may have no handle. It succeeds if the node is not a member. A node that
+    /// [hosts](crate::Network::host) the group joins it again only after a restart, or once the
+    /// group has a new generation.
+    ///
+    /// # Errors
+    /// Fails if this node has the last durable copy, if the remaining voters would lack a reachable
+    /// majority, or if the node is shutting down. Also fails if the member has failed, or if the
+    /// node stores the group but cannot run it as a
+    /// [passive](crate::groups::MemberFlags::is_passive) member. Nothing has been deleted after an
+    /// error. Use [`forget`](Self::forget) to erase a copy with which the node cannot leave.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node may still leave. The call can be repeated immediately.
+    ///
+    /// # Examples
+    /// ```
+    /// async fn retire(network: smalti::Network) -> Result<(), smalti::Error> {
+    ///     for group in network.groups().joined() {
+    ///         network.groups().leave(group).await?;
+    ///     }
+    ///     network.shutdown().await;
+    ///     Ok(())
+    /// }
+    /// ```
+    pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
+        departure::leave(self.table(), group).await
     }
 
-    /// Returns the nodes that store the log of each group, including the local node. The entry of a
-    /// failed node can still list a generation that was deleted, which is omitted.
-    pub(crate) fn members_by_group(&self, catalog: &Catalog) -> BTreeMap<GroupId, Vec<PeerId>> {
-        let deletions = self.0.resources.deletions();
-        let mut members: BTreeMap<GroupId, Vec<PeerId>> = BTreeMap::new();
-        for entry in catalog.iter() {
-            for (group, info) in entry.groups() {
-                let is_deleted = |it| deletions.get(group).is_some_and(|all| all.contains(&it));
-                if info
-                    .generation
-                    .is_some_and(|it| !is_deleted(Generation(it)))
-                {
-                    members.entry(*group).or_default().push(*entry.id());
-                }
-            }
-        }
-        members
+    /// Erases this node's copy of a group, without the consent or the knowledge of other nodes.
+    ///
+    /// The effect is that of an empty disk, for this group only. **Writes that only this node has
+    /// are lost.** The method is the remedy for a copy with which the node cannot
+    /// [leave](Self::leave), such as that of a group that was deleted while the node was down.
+    ///
+    /// The member must not be running, must be
+    /// [suspended](crate::groups::MemberFlags::is_suspended), or must have
+    /// [lost its quorum](crate::groups::GroupStatus::quorum_lost). A running member stops with
+    /// [`Stopped::Left`]. The node can then join the group as a new member, which a
+    /// [host](crate::Network::host) does automatically. The call succeeds if the node has no copy,
+    /// and a member that is waiting for the group continues to wait.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::FailedPrecondition`] if the member is running, is not suspended, and has not
+    ///   lost its quorum. Nothing has been erased.
+    /// - [`ErrorKind::Io`] if the disk fails, and [`ErrorKind::Stopped`] if the node shuts down.
+    ///   The copy may have been erased.
+    ///
+    /// # Cancel safety
+    /// The request continues if the future is dropped after its first poll.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::{Error, GroupId, Network};
+    ///
+    /// /// Removes a copy of a group that the other nodes have deleted.
+    /// async fn discard(network: &Network, group: GroupId) -> Result<(), Error> {
+    ///     network.groups().forget(group).await
+    /// }
+    /// ```
+    pub async fn forget(&self, group: GroupId) -> Result<(), Error> {
+        departure::forget(self.table(), group).await
     }
 
-    /// Runs an admin command. The caller must have authorized the operator.
-    pub(crate) async fn operate(
-        &self,
-        group: GroupId,
-        operation: Operation,
-    ) -> Result<(), OperationRefused> {
-        if operation == Operation::Forget {
-            // The node's log has the cause of any other error.
-            let refusal = |error: smalti_base::Error| error.downcast_ref().copied();
-            let forgotten = self.forget(group).await;
-            return forgotten.map_err(|it| refusal(it).unwrap_or(OperationRefused::NotStored));
-        }
-        let commands = match operation {
-            Operation::SetRetention(retention) => Some(retention.command()),
-            Operation::ConsumerGroup { name, change } => {
-                let feature = self
-                    .find(group)
-                    .and_then(|it| it.feature)
-                    .ok_or(OperationRefused::UnknownConsumerGroup)?;
-                Some(feature.operator_command(name, change)?)
-            }
-            _ => None,
-        };
-        let skips = self.dispatch_operation(group, operation)?;
-        if let Some(commands) = commands {
-            let outcomes = self.submit(group, commands);
-            let outcomes = outcomes.ok_or(OperationRefused::NotAMember)?.await;
-            let mut result = Err(OperationRefused::NotCommitted);
-            outcomes.unwrap_or_default().for_each_result(1, |ended| {
-                if matches!(ended, Some(Ok(_))) {
-                    result = Ok(());
-                }
-            });
-            return result;
-        }
-        if operation == Operation::Delete {
-            return self.delete(group).await;
-        }
-        match skips {
-            Some((of, entry)) if !self.0.skipped.add(group, of, entry).await => {
-                Err(OperationRefused::NotStored)
-            }
-            _ => Ok(()),
-        }
+    pub(crate) fn table(&self) -> &MemberTable {
+        &self.0.table
     }
 
-    /// Commits the deletion of a group through this node's member, which may be passive.
-    async fn delete(&self, group: GroupId) -> Result<(), OperationRefused> {
-        let running = self
-            .find(group)
-            .filter(|it| it.feature.is_some() && !it.has_failed);
-        let member = running.map(|it| it.member);
-        let member = member.ok_or(OperationRefused::NotAMember)?;
-        super::departure::delete(self.context(), &member, COMMAND_TIMEOUT)
-            .await
-            .map_err(|error| {
-                if error.may_have_applied() {
-                    OperationRefused::NotCommitted
-                } else {
-                    OperationRefused::NotAMember
-                }
-            })
-    }
-
-    /// Validates an operation and forwards it to the group. For a skip, returns the generation and
-    /// the entry to persist.
-    fn dispatch_operation(
-        &self,
-        group: GroupId,
-        operation: Operation,
-    ) -> Result<Option<(Generation, Position)>, OperationRefused> {
-        if operation == Operation::Create {
-            return self.force_creation(group, false).map(|()| None);
-        }
-        let member = self.find(group).ok_or(OperationRefused::NotAMember)?;
-        let is_passive = member.is_passive;
-        let status = member.status.get();
-        let event = match operation {
-            Operation::Create | Operation::Forget => return Ok(None),
-            Operation::Delete => return status.check_delete().map(|()| None),
-            Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
-                return (!is_passive)
-                    .then_some(None)
-                    .ok_or(OperationRefused::Passive);
-            }
-            // The operator observes the result in the group's status.
-            Operation::TransferLeadership if status.is_leader() => {
-                Event::TransferLeadership(None, oneshot::channel().0)
-            }
-            Operation::Remove(peer) if status.is_leader() => Event::Input(Input::Remove(peer)),
-            Operation::TransferLeadership | Operation::Remove(_) => {
-                return Err(OperationRefused::NotLeader);
-            }
-            Operation::Recover | Operation::Skip(_) if is_passive => {
-                return Err(OperationRefused::Passive);
-            }
-            Operation::Recover if status.would_displace() => {
-                return Err(OperationRefused::InConflict);
-            }
-            Operation::Recover if status.quorum_lost.is_some() => Event::Input(Input::Recover),
-            Operation::Recover => return Err(OperationRefused::HasQuorum),
-            Operation::Resolve(keep) => {
-                status.check_resolve(keep)?;
-                Event::Input(Input::Resolve(keep))
-            }
-            Operation::DeclareEventsLost { first, end } => {
-                status.check_lost(&(first..end))?;
-                Event::Input(Input::DeclareEventsLost(first..end))
-            }
-            Operation::Skip(wanted) => {
-                // Only the entry at which the state machine panicked may be skipped. Any other
-                // entry may hold an acknowledged write, which a skip would delete at the next
-                // restart.
-                let has_failed = matches!(
-                    status.stopped,
-                    Some(Stopped::Poisoned { entry, .. }) if entry == wanted
-                );
-                if !member.has_disk() {
-                    return Err(OperationRefused::NotStored);
-                }
-                let skipped = status.generation.filter(|_| has_failed);
-                let skipped = skipped.map(|of| Some((of, wanted)));
-                return skipped.ok_or(OperationRefused::NotPoisoned);
-            }
-        };
-        let sent = member.inbox.events.send(event);
-        sent.map_err(|_| OperationRefused::NotAMember)?;
-        Ok(None)
-    }
-
-    pub(crate) fn context(&self) -> &Arc<GroupsContext> {
-        &self.0.context
+    pub(crate) fn context(&self) -> &GroupsContext {
+        self.0.table.context()
     }
 
     pub(crate) fn tasks(&self) -> &Tasks {
-        &self.0.tasks
+        &self.context().tasks
+    }
+
+    /// Returns the consensus settings of groups that do not set their own.
+    pub(crate) fn default_config(&self) -> &smalti_consensus::config::Config {
+        &self.context().default_config
+    }
+
+    pub(crate) fn readiness(&self) -> &Readiness {
+        &self.0.readiness
+    }
+
+    /// Returns the state of the data directory, if the node has one.
+    pub(crate) fn disk_metrics(&self) -> Option<DiskMetrics> {
+        self.0.disk.as_ref().map(DiskMonitor::metrics)
+    }
+
+    pub(in crate::groups) fn client_slots(&self) -> &ClientSlots {
+        &self.0.client_slots
+    }
+
+    pub(in crate::groups) fn requested_links(&self) -> &RequestedLinks {
+        &self.0.requested_links
     }
 
     /// Stops all groups and then closes all bonds. Waits for the slowest departure.
     pub(crate) async fn shut_down(&self) {
-        self.0.shutdown.cancel();
-        self.update(|state| state.supervisor.shut_down());
-        if let Some(store) = &self.0.resources.store {
-            store.stop_retrying();
-        }
-        let mut ended = self.watch_ended_members();
-        while !self.lock().supervisor.is_idle() {
-            // `self` owns the sender, so the call cannot fail.
-            let _ = ended.changed().await;
-        }
+        let node = self.context();
+        node.shutdown.cancel();
+        self.table().shut_down().await;
         // A registration that is not withdrawn in time expires later.
-        let left =
-            self.0
-                .tasks
-                .timeout(LEAVE_TIMEOUT, "leave messages", self.0.creation.shut_down());
-        futures_util::future::join3(left, self.0.multiplexer.close(), self.0.clients.ended()).await;
-    }
-
-    /// Reports for each group whether the catalog lists a member, whenever that changes.
-    async fn watch_catalog(self) {
-        let mut watch = self.0.discovery.catalog_watch();
-        let mut co_members = Selection::default();
-        loop {
-            self.report_advertised(&watch.current(), &mut co_members);
-            crate::select! {
-                // Fails only if the node shuts down.
-                changed = watch.changed() => if changed.is_err() { return },
-                () = self.0.added.notified() => {},
-            }
-        }
-    }
-
-    /// Reports the changes in `catalog`. `co_members` caches the peers that share a group with this
-    /// node.
-    fn report_advertised(&self, catalog: &Catalog, co_members: &mut Selection) {
-        let members = &mut self.lock().entries;
-        // If this node has just joined a group, clear the cache so that the whole catalog is
-        // scanned. The worker must learn of all existing members immediately. Otherwise, it could
-        // create the group a second time.
-        if members.values().any(|entry| entry.is_advertised.is_none()) {
-            *co_members = Selection::default();
-        }
-        co_members.update(catalog, |entry| {
-            entry
-                .groups()
-                .keys()
-                .any(|group| members.contains_key(group))
-        });
-        // Iterate over the groups of each peer, not over this node's groups. A peer in the catalog
-        // is in few groups, but this node may be in many.
-        let groups = co_members.peers().flat_map(PeerEntry::groups);
-        let advertised = groups.filter_map(|(group, info)| info.generation.map(|_| *group));
-        let advertised: BTreeSet<GroupId> = advertised.collect();
-        for (group, entry) in &mut *members {
-            let is_advertised = advertised.contains(group);
-            if entry.is_advertised.replace(is_advertised) != Some(is_advertised) {
-                self.0
-                    .creation
-                    .send(*group, GroupInput::Advertised(is_advertised));
-            }
-        }
+        let left = node
+            .tasks
+            .timeout(LEAVE_TIMEOUT, "leave messages", node.creation.shut_down());
+        futures_util::future::join3(left, node.multiplexer.close(), node.clients.ended()).await;
     }
 }
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::GroupId;
 
-use super::registry::Groups;
 use super::table::Answer;
+use super::table::MemberTable;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::supervisor::{ClaimId, Input, Joiner, MemberRequest, MemberSettings, Refusal};
 use crate::runtime::oneshot;
 
 /// A request for a member, or a use of it, which ends when this value is dropped.
 pub(in crate::groups) struct Claim {
-    groups: Groups,
+    table: MemberTable,
     group: GroupId,
     id: ClaimId,
     /// A validator may own a handle, whose drop takes the supervisor's lock. The supervisor must
@@ -22,11 +22,11 @@ pub(in crate::groups) struct Claim {
 }
 
 impl Claim {
-    pub(super) fn new(groups: &Groups, group: GroupId) -> Self {
-        let mut state = groups.lock();
+    pub(super) fn new(table: &MemberTable, group: GroupId) -> Self {
+        let mut state = table.lock();
         state.last_claim += 1;
         Self {
-            groups: groups.clone(),
+            table: table.clone(),
             group,
             id: ClaimId(state.last_claim),
             settings: None,
@@ -52,26 +52,26 @@ impl Claim {
     /// Submits the input that `request` creates from the claim's id, and waits for the answer.
     pub(super) async fn submit(&self, request: impl FnOnce(ClaimId) -> Input) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.groups.lock().waiting.insert(self.id, reply);
-        self.groups.supervise(self.group, request(self.id));
+        self.table.lock().waiting.insert(self.id, reply);
+        self.table.supervise(self.group, request(self.id));
         answer.await.expect("only the claim removes its sender")
     }
 
     /// See [`Input::Retain`].
     pub(super) fn retain(&self) {
-        self.groups.supervise(self.group, Input::Retain(self.id));
+        self.table.supervise(self.group, Input::Retain(self.id));
     }
 
     /// Makes further requests wait until this claim has ended.
     pub(super) fn close(&self) {
-        self.groups.supervise(self.group, Input::Closing(self.id));
+        self.table.supervise(self.group, Input::Closing(self.id));
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.groups.supervise(self.group, Input::Released(self.id));
-        self.groups.lock().waiting.remove(&self.id);
+        self.table.supervise(self.group, Input::Released(self.id));
+        self.table.lock().waiting.remove(&self.id);
     }
 }
 

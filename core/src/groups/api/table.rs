@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
-use std::sync::{Arc, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use smalti_base::id::GroupId;
@@ -14,10 +14,11 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_consensus::driver;
 use smalti_consensus::ids::Generation;
+use tokio::sync::Notify;
 
+use super::context::GroupsContext;
 use super::feature::{Feature, FeatureReport, InactiveFeature, MemberData};
 use super::local::LocalMember;
-use super::registry::Groups;
 use super::stored::{DormantGroup, StoredGroups};
 use crate::groups::error::Stopped;
 use crate::groups::status::GroupStatus;
@@ -28,6 +29,19 @@ use crate::groups::worker::inbox::Event;
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
 use crate::watch;
+
+/// The members of a node. Clones refer to the same table.
+#[derive(Clone)]
+pub(crate) struct MemberTable(pub(super) Arc<TableShared>);
+
+pub(super) struct TableShared {
+    context: Arc<GroupsContext>,
+    state: Mutex<TableState>,
+    /// Notified when a group is added.
+    pub(super) added: Notify,
+    member_ended: watch::Sender<()>,
+    pub(super) members_changed: watch::Sender<()>,
+}
 
 /// The state behind the table's lock.
 pub(super) struct TableState {
@@ -93,16 +107,6 @@ impl Deref for ListedMember {
 }
 
 impl TableState {
-    pub(super) fn new(descriptors: Vec<(GroupId, Bytes)>) -> Self {
-        Self {
-            supervisor: MemberSupervisor::default(),
-            entries: BTreeMap::new(),
-            stored: StoredGroups::new(descriptors),
-            waiting: BTreeMap::new(),
-            last_claim: 0,
-        }
-    }
-
     fn listed(&self, entry: &MemberEntry) -> ListedMember {
         let group = &entry.member.group;
         ListedMember {
@@ -134,7 +138,32 @@ impl TableState {
     }
 }
 
-impl Groups {
+impl MemberTable {
+    /// Creates a table without members. `descriptors` are those of the groups in the store.
+    pub(in crate::groups) fn new(
+        context: GroupsContext,
+        descriptors: Vec<(GroupId, Bytes)>,
+    ) -> Self {
+        let state = TableState {
+            supervisor: MemberSupervisor::default(),
+            entries: BTreeMap::new(),
+            stored: StoredGroups::new(descriptors),
+            waiting: BTreeMap::new(),
+            last_claim: 0,
+        };
+        Self(Arc::new(TableShared {
+            context: Arc::new(context),
+            state: Mutex::new(state),
+            added: Notify::new(),
+            member_ended: watch::Sender::new(()),
+            members_changed: watch::Sender::new(()),
+        }))
+    }
+
+    pub(in crate::groups) fn context(&self) -> &Arc<GroupsContext> {
+        &self.0.context
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, TableState> {
         self.0.state.lock().ignore_poison()
     }
@@ -198,7 +227,7 @@ impl Groups {
 
     /// Returns whether a host must join `group`.
     pub(crate) fn needs_host(&self, group: GroupId) -> bool {
-        let catalog = self.0.discovery.catalog();
+        let catalog = self.0.context.discovery.catalog();
         let announced = catalog
             .iter()
             .filter_map(|entry| entry.groups().get(&group)?.generation.map(Generation));
@@ -215,6 +244,25 @@ impl Groups {
     /// Returns a receiver that changes whenever a member has ended or a join has failed.
     pub(crate) fn watch_ended_members(&self) -> watch::Receiver<()> {
         self.0.member_ended.subscribe()
+    }
+
+    /// Returns a receiver that changes whenever a member may have started or ended, or is no longer
+    /// about to start.
+    pub(in crate::groups) fn watch_members(&self) -> watch::Receiver<()> {
+        self.0.members_changed.subscribe()
+    }
+
+    /// Stops all members, refuses further ones, and waits for the slowest departure.
+    pub(in crate::groups) async fn shut_down(&self) {
+        self.update(|state| state.supervisor.shut_down());
+        if let Some(store) = &self.0.context.resources.store {
+            store.stop_retrying();
+        }
+        let mut ended = self.watch_ended_members();
+        while !self.lock().supervisor.is_idle() {
+            // `self` owns the sender, so the call cannot fail.
+            let _ = ended.changed().await;
+        }
     }
 
     /// Adds a member that the supervisor has permitted to start.

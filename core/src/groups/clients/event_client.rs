@@ -33,7 +33,7 @@ pub(crate) struct EventClient {
 impl EventClient {
     /// Counts a consumer towards the limit of its node, until the result is dropped.
     pub(crate) fn reserve(groups: &Groups) -> Result<OwnedSemaphorePermit, Error> {
-        groups.0.client_slots.consumer()
+        groups.client_slots().consumer()
     }
 
     pub(crate) fn new(
@@ -62,7 +62,7 @@ impl EventClient {
         let start = EventStart::At(EventPosition { epoch, next });
         let mut client = Self::new(
             groups.clone(),
-            groups.name_of(group),
+            groups.table().name_of(group),
             GroupCredentials::new(group),
             start,
             None,
@@ -72,7 +72,7 @@ impl EventClient {
             .target
             .members()
             .iter()
-            .all(|member| member.peer == groups.0.local)
+            .all(|member| member.peer == groups.context().local)
         {
             return None;
         }
@@ -88,7 +88,7 @@ impl EventClient {
     /// A partly received batch counts as progress, because one large event can take longer than
     /// any fixed timeout on a slow link.
     async fn next_unless_stalled(&mut self) -> Option<FollowStep> {
-        let tasks = self.search.target.groups.0.tasks.clone();
+        let tasks = self.search.target.groups.context().tasks.clone();
         let mut received = 0;
         loop {
             let step = async {

@@ -16,6 +16,7 @@ use super::server::queue;
 use crate::connections::LinkError;
 use crate::connections::link::LinkSender;
 use crate::groups::Groups;
+use crate::groups::api::backups::catch_up;
 use crate::runtime::coop::yield_now;
 use crate::store::events::reader::{EventRead, EventStore, StoreView};
 
@@ -26,7 +27,7 @@ use crate::store::events::reader::{EventRead, EventStore, StoreView};
 fn is_sealed(groups: &Groups, store: &EventStore, group: GroupId) -> bool {
     // A sealed member is never current, so a healthy member avoids the lookup of its status.
     let is_current = store.view.borrow().is_current;
-    let status = || groups.find(group).and_then(|it| it.live_status());
+    let status = || groups.table().find(group).and_then(|it| it.live_status());
     !is_current
         && status().is_some_and(|status| status.is_sealed())
         && !mutant!(groups.default_config(), SealedMemberServesEvents)
@@ -55,8 +56,8 @@ async fn resolve(
             .stall(smalti_base::time::Instant::ZERO)
             .is_some();
         // A passive member lacks the events after its snapshot.
-        let is_absent =
-            status.generation.is_none() || groups.find(group).is_some_and(|it| it.is_passive);
+        let is_absent = status.generation.is_none()
+            || groups.table().find(group).is_some_and(|it| it.is_passive);
         if is_absent || is_stalled || is_sealed(groups, store, group) {
             return Err(GatewayRefusal::Unavailable);
         }
@@ -70,7 +71,7 @@ async fn resolve(
             _ => {}
         }
         let is_current = store.view.borrow().is_current;
-        is_confirmed = is_current && groups.catch_up(group).await;
+        is_confirmed = is_current && catch_up(groups.table(), group).await;
         if !is_confirmed {
             return Err(GatewayRefusal::Unavailable);
         }
@@ -218,7 +219,8 @@ pub(super) async fn send_events(
                         continue;
                     }
                     // A member that is slow to apply must not claim that there are no events.
-                    let Some(status) = groups.find(group).and_then(|it| it.live_status()) else {
+                    let Some(status) = groups.table().find(group).and_then(|it| it.live_status())
+                    else {
                         return Ok(GatewayRefusal::Unavailable);
                     };
                     if status.applied < std::mem::replace(&mut committed, status.committed) {

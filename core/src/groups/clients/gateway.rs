@@ -54,7 +54,10 @@ pub(super) fn check_health(
     group: GroupId,
     allows_stale: bool,
 ) -> Result<(), GatewayRefusal> {
-    let member = groups.find(group).ok_or(GatewayRefusal::Unavailable)?;
+    let member = groups
+        .table()
+        .find(group)
+        .ok_or(GatewayRefusal::Unavailable)?;
     if member.is_passive {
         return Err(GatewayRefusal::Passive);
     }

@@ -103,14 +103,14 @@ impl ClientOptions {
                 allows_stale,
                 ..
             } = self;
-            let slot = groups.0.client_slots.client()?;
+            let slot = groups.client_slots().client()?;
             let (submitted, submissions) = mpsc::unbounded_channel();
             let (reads, requests) = mpsc::unbounded_channel();
             let (state_sender, mut state) = watch::channel(ClientState::default());
-            let tasks = groups.0.tasks.clone();
+            let tasks = groups.context().tasks.clone();
             let closing = groups.context().shutdown.child_token();
             let sink = move |submission| submitted.send(submission).is_ok();
-            let queue = CommandQueue::new(self.name, &tasks, groups.0.local, sink);
+            let queue = CommandQueue::new(self.name, &tasks, groups.context().local, sink);
             // No handle exists before the first gateway has reported the versions.
             queue.knows_voters.store(true, Ordering::Relaxed);
             let service = Service::Gateway { allows_stale };
@@ -118,7 +118,7 @@ impl ClientOptions {
             let search = MemberSearch::new(groups.clone(), name, credentials.clone(), service);
             let worker = ClientWorker::new(queue.clone(), self.timeout, state_sender, search);
             groups
-                .0
+                .context()
                 .clients
                 .spawn("client", worker.run(submissions, requests, closing.clone()));
             let closing = closing.drop_guard();
@@ -169,24 +169,22 @@ impl ClientOptions {
     }
 }
 
-impl Groups {
-    /// See [`raw::connect`](crate::internal::raw::connect).
-    pub(crate) async fn connect(
-        &self,
-        name: &str,
-        credentials: GroupCredentials,
-        consistency: Consistency,
-        timeout: Duration,
-    ) -> Result<Gateway, Error> {
-        let options = ClientOptions {
-            groups: self.clone(),
-            name: name.into(),
-            credentials,
-            timeout,
-            allows_stale: consistency == Consistency::Weak,
-        };
-        options.connect().await
-    }
+/// See [`raw::connect`](crate::internal::raw::connect).
+pub(crate) async fn connect(
+    groups: &Groups,
+    name: &str,
+    credentials: GroupCredentials,
+    consistency: Consistency,
+    timeout: Duration,
+) -> Result<Gateway, Error> {
+    let options = ClientOptions {
+        groups: groups.clone(),
+        name: name.into(),
+        credentials,
+        timeout,
+        allows_stale: consistency == Consistency::Weak,
+    };
+    options.connect().await
 }
 
 impl<M: StateMachine> GroupBuilder<M> {
@@ -382,17 +380,11 @@ impl Gateway {
     /// Reserves the slots for a watch whose encoded keys have `len` bytes.
     pub(super) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
         let count = len.div_ceil(WATCH_SLOT_LEN).try_into().unwrap_or(u32::MAX);
-        let permit = self
-            .0
-            .groups
-            .0
-            .watch_slots
-            .clone()
-            .try_acquire_many_owned(count);
+        let permit = self.0.groups.client_slots().watches(count);
         Ok(WatchSlot {
             gateway: self.clone(),
             id: None,
-            _permit: permit.map_err(|_| QueryError::TooManyWatches)?,
+            _permit: permit.ok_or(QueryError::TooManyWatches)?,
         })
     }
 

@@ -24,8 +24,8 @@ mod worker;
 
 pub(crate) use access::{GroupAccess, decode_parts};
 pub(crate) use event_client::{EventClient, Followed};
-pub(crate) use handle::WatchSlot;
 pub use handle::{Gateway, GroupClient};
+pub(crate) use handle::{WatchSlot, connect};
 pub(crate) use server::serve;
 pub(crate) use target::MemberVerifier;
 #[cfg(feature = "testing")]

@@ -142,7 +142,7 @@ impl MemberSearch {
         credentials: GroupCredentials,
         service: Service,
     ) -> Self {
-        let node = groups.0.clone();
+        let node = groups.table().context().clone();
         let suspects = node.connections.liveness().subscribe();
         let selection = MemberSelection::new(node.local, suspects.borrow().clone());
         Self {
@@ -160,7 +160,7 @@ impl MemberSearch {
     }
 
     pub(super) fn now(&self) -> Instant {
-        self.target.groups.0.tasks.runtime().now()
+        self.target.groups.context().tasks.runtime().now()
     }
 
     /// Returns the stream to the gateway.
@@ -217,7 +217,7 @@ impl MemberSearch {
                     self.events.push_back(SearchEvent::Failed(peer, end));
                 }
                 SelectionOutput::ReportNoMember => warn_limited!(
-                    self.target.groups.0.tasks,
+                    self.target.groups.context().tasks,
                     group = %self.name,
                     cause = %ClientTarget::explain_no_member(&self.target.groups),
                     "found no member of the group"

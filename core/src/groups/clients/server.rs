@@ -21,6 +21,7 @@ use super::gateway::{AcceptedClient, GatewayStream, GatewayStreams, StreamHalves
 use crate::connections::link::{Link, LinkReceiver, LinkSender, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::api::client_links::GatewayOpened;
+use crate::groups::credentials;
 use crate::groups::{Groups, Keyring, Stopped};
 use crate::tickets::{Gate, while_admitted};
 
@@ -70,10 +71,10 @@ async fn receive_within<T: DeserializeOwned>(
 
 /// Starts a task that serves requests until the node shuts down.
 pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
-    let tasks = groups.0.tasks.clone();
+    let tasks = groups.context().tasks.clone();
     let streams = Arc::new(AtomicU64::new(0));
     let respond = |link, opening, permit| async move {
-        let links = &groups.0.requested_links;
+        let links = groups.requested_links();
         match opening {
             ClientOpening::Request(number, request) => {
                 let id = ClientId(streams.fetch_add(1, Ordering::Relaxed));
@@ -96,12 +97,15 @@ async fn authorize(
     session: &GroupSession,
     request: &ClientRequest,
 ) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
-    let keyring = groups.find(request.group).map(|it| it.keyring.clone());
+    let keyring = groups
+        .table()
+        .find(request.group)
+        .map(|it| it.keyring.clone());
     let Keyring { key, access, gate } = keyring.ok_or(GatewayRefusal::Unavailable)?;
     if !request.proof.proves_group_key(session, &key) {
         return Err(GatewayRefusal::MissingGroupKey);
     }
-    let has_tickets = groups.decide_tickets(gate.as_ref(), peer).await;
+    let has_tickets = credentials::decide_tickets(groups.tasks(), gate.as_ref(), peer).await;
     if !has_tickets.ok_or(GatewayRefusal::Unavailable)? {
         return Err(GatewayRefusal::MissingTicket);
     }
@@ -112,6 +116,7 @@ async fn authorize(
         proof: MemberProof::new(session, &key, &access),
         may_write: is_writer,
         is_durable: groups
+            .table()
             .find(request.group)
             .is_some_and(|it| it.storage.is_durable()),
         requires_tickets: gate.is_some(),
@@ -165,11 +170,11 @@ async fn respond(
                 reservation.set_cost(overhead + bytes);
             }
         };
-        let status = groups.find(group).map(|it| it.status.subscribe());
+        let status = groups.table().find(group).map(|it| it.status.subscribe());
         // The status of a deleted member has no generation.
         let generation = status.as_ref().and_then(|it| it.borrow().generation);
         let serving = async {
-            let member = groups.find(group);
+            let member = groups.table().find(group);
             let store = member.as_ref().and_then(|it| it.event_store.get().cloned());
             let service =
                 member.and_then(|it| Some((it.inbox.clone(), it.feature?.service(&it.member)?)));
@@ -221,7 +226,7 @@ async fn respond(
         sender.stopped().await.map(drop)
     };
     let closed = groups
-        .0
+        .context()
         .tasks
         .timeout(CLOSE_TIMEOUT, "end of a client", close);
     closed.await.unwrap_or(Ok(()))

@@ -16,6 +16,7 @@ use super::server::{RequestAnswer, queue, receive, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
 use crate::groups::api::client_links::{ExpectedStreams, GatewayOpened};
+use crate::groups::credentials;
 use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 
@@ -73,7 +74,7 @@ pub(super) struct ClientTarget {
 impl ClientTarget {
     pub(super) fn new(groups: Groups, credentials: GroupCredentials) -> Self {
         let group = credentials.group();
-        let (keys, gate) = groups.complete(credentials);
+        let (keys, gate) = credentials::complete(groups.table(), credentials);
         Self {
             groups,
             group,
@@ -84,7 +85,7 @@ impl ClientTarget {
 
     /// Returns the members that hold the group's log.
     pub(super) fn members(&self) -> Vec<Candidate> {
-        let node = &self.groups.0;
+        let node = self.groups.context();
         let catalog = node.discovery.catalog();
         let now = node.tasks.runtime().now();
         let listed = catalog.iter().filter(|entry| {
@@ -101,7 +102,7 @@ impl ClientTarget {
 
     /// Returns the likely reason why the catalog lists no member.
     pub(super) fn explain_no_member(groups: &Groups) -> String {
-        match groups.0.discovery.explain_isolation() {
+        match groups.context().discovery.explain_isolation() {
             Some(cause) => format!("this node knows no peer: {cause}"),
             // The id of a group is derived from its name, its kind and its secret.
             None => "no peer has a group with this name, kind and group secret; check them, and \
@@ -117,7 +118,7 @@ impl ClientTarget {
 
     /// Makes the failure detector probe `peer` until the result is dropped.
     pub(super) fn watch(&self, peer: PeerId) -> Option<PeerWatch> {
-        let liveness = self.groups.0.connections.liveness();
+        let liveness = self.groups.context().connections.liveness();
         liveness.watch(peer, Traffic::Probes)
     }
 
@@ -141,10 +142,14 @@ impl ClientTarget {
     ) -> Result<Result<MemberLink, FollowEnd>, LinkError> {
         let groups = &self.groups;
         let group = self.group;
-        let link = groups.0.connections.open::<ClientProtocol>(peer).await?;
+        let link = groups
+            .context()
+            .connections
+            .open::<ClientProtocol>(peer)
+            .await?;
         let session = session(&link, group);
         let (mut sender, mut receiver) = link.split();
-        let expected = groups.0.requested_links.expect(sender.connection().clone());
+        let expected = groups.requested_links().expect(sender.connection().clone());
         let request = ClientRequest {
             group,
             proof: OperatorProof::new(&session, &self.keys),
@@ -156,7 +161,7 @@ impl ClientTarget {
             // Safety: any node can claim to be a member, so no key or value is sent or accepted
             // before a proof.
             Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
-                match groups.decide_tickets(self.gate.as_ref(), peer).await {
+                match credentials::decide_tickets(groups.tasks(), self.gate.as_ref(), peer).await {
                     Some(true) => {
                         if let Service::Events(_, Some(filter)) = &service {
                             queue(&mut sender, filter)?;
@@ -213,8 +218,11 @@ impl MemberVerifier {
     ) -> Self {
         let adopts_storage = builder.options.adopts_storage(preference);
         let storage = (!adopts_storage).then(|| builder.options.storage());
-        let groups = builder.options.groups;
-        let gate = groups.0.gates.open(name, builder.options.validators);
+        let groups = builder.groups;
+        let gate = groups
+            .context()
+            .gates
+            .open(name, builder.options.validators);
         Self {
             groups,
             gate,
@@ -234,7 +242,7 @@ impl MemberVerifier {
         let failed = |end| Error::new(ErrorKind::Unavailable, end);
         let (_, _, credentials) = builder.into_reader()?;
         // A peer without a ticket then causes no traffic, however many groups it lists.
-        if !self.groups.has_tickets(self.gate.as_ref(), peer).await {
+        if !credentials::has_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await {
             return Err(failed(FollowEnd::Refused(GatewayRefusal::MissingTicket)));
         }
         let ours = self.gate.is_some();

@@ -80,7 +80,7 @@ pub(super) struct ClientState {
 impl ClientState {
     /// Returns why the client has no result.
     pub(super) fn explain(&self, groups: &Groups) -> String {
-        let connections = &groups.0.connections;
+        let connections = &groups.context().connections;
         let failures = self.failures.iter().take(FAILURES_MAX);
         let failures = Vec::from_iter(failures.map(|(peer, end)| match end {
             // The usual cause is a wrong key on this node, and not a faulty member.
@@ -130,7 +130,7 @@ impl ClientWorker {
         Self {
             machine: ClientMachine::new(
                 groups.default_config().clone(),
-                groups.0.local,
+                groups.context().local,
                 timeout,
                 random,
             ),

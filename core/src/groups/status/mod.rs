@@ -112,6 +112,14 @@ pub struct GroupStatus {
     pub stopped: Option<Stopped>,
 }
 
+/// The source of a request to force a recovery.
+#[derive(Clone, Copy)]
+pub(in crate::groups) enum RecoveryOrigin {
+    Handle,
+    /// A remote admin command.
+    Operator,
+}
+
 impl GroupStatus {
     pub(in crate::groups) fn new() -> Self {
         Self {
@@ -262,19 +270,27 @@ impl GroupStatus {
     }
 
     /// Checks that this node can force a recovery.
-    pub(in crate::groups) fn check_recover(&self) -> Result<(), OperationRefused> {
-        if self.generation.is_none() || self.stopped.is_some() {
-            Err(OperationRefused::NotAMember)
-        } else if self.would_displace() {
-            Err(OperationRefused::InConflict)
-        } else if self.has_quorum() && self.waiting.is_none() {
+    ///
+    /// The preconditions differ by `origin`. An operator can recover only a group that reports a
+    /// lost quorum. A handle can also recover one that has no leader, or that waits.
+    pub(in crate::groups) fn check_recover(
+        &self,
+        origin: RecoveryOrigin,
+    ) -> Result<(), OperationRefused> {
+        let is_needed = match origin {
+            RecoveryOrigin::Operator => self.quorum_lost.is_some(),
+            RecoveryOrigin::Handle if self.generation.is_none() || self.stopped.is_some() => {
+                return Err(OperationRefused::NotAMember);
+            }
             // The existence of a leader is not sufficient to refuse the request. A group also has a
-            // leader while an automatic recovery is waiting for confirmation, and an operator may
-            // force that recovery.
-            Err(OperationRefused::HasQuorum)
-        } else {
-            Ok(())
+            // leader while an automatic recovery is waiting for confirmation, and the application
+            // may force that recovery.
+            RecoveryOrigin::Handle => !self.has_quorum() || self.waiting.is_some(),
+        };
+        if self.would_displace() {
+            return Err(OperationRefused::InConflict);
         }
+        is_needed.then_some(()).ok_or(OperationRefused::HasQuorum)
     }
 
     /// Checks that this node can declare the events at `offsets` lost.
