@@ -166,10 +166,14 @@ fn modules_of_core_import_only_from_lower_layers() {
 
 #[test]
 fn folders_of_groups_import_only_from_lower_folders() {
-    const FOLDERS: [&str; 9] = [
+    const FOLDERS: [&str; 13] = [
         "clients",
-        "api",
+        "gateway",
+        "handles",
+        "operations",
+        "node",
         "worker",
+        "member",
         "supervisor",
         "status",
         "state",
@@ -179,8 +183,8 @@ fn folders_of_groups_import_only_from_lower_folders() {
     ];
     let mut upward = Vec::new();
     for (layer, folder) in FOLDERS.iter().enumerate() {
-        // The root of `groups` re-exports the types of `api`.
-        let mut paths = Vec::from_iter((layer > 1).then(|| "use crate::groups::{".to_owned()));
+        // The root of `groups` re-exports the types of `handles`.
+        let mut paths = Vec::from_iter((layer > 2).then(|| "use crate::groups::{".to_owned()));
         for higher in &FOLDERS[..layer] {
             paths.push(format!("use crate::groups::{higher}::"));
             paths.push(format!("use super::{higher}::"));

@@ -44,27 +44,35 @@
 //
 // | Module | Contents |
 // | --- | --- |
-// | `clients` | clients without a replica, consumers of events, and their gateways |
-// | `api` | the builder, the handles, and the node's registry of groups |
+// | `clients` | clients without a replica, and consumers of events |
+// | `gateway` | a member's side of those clients |
+// | `handles` | `Groups`, the builder, and the handles of a group |
+// | `operations` | admin commands, backups, restores, and leaving a group |
+// | `node` | the table of members, joining, stored groups, readiness and disk checks |
 // | `worker` | the task that executes the outputs and jobs of one group's state machine |
+// | `member` | the record of one member, its feature, and the requests to its worker |
 // | `supervisor` | the decisions to start, share and stop the member of each group |
 // | `status` | the status and the events that the worker publishes |
 // | `state` | the traits that applications implement, and their adapter |
-// | `admin` | admin commands, their credentials, and the format of backups |
+// | `admin` | the messages of admin commands, their credentials, and the format of backups |
 // | `bonds` | bonds with the members of all groups |
 // | `creation` | group creation |
 // | `error` | error types |
 //
-// An application compiles `machine`, `adapter`, `pending` and a few lines of `builder`, `handle`,
+// An application compiles `machine`, `adapter`, `pending` and a few lines of `builder`, `group`,
 // `query` and `guarded` once per state machine type. Everything else, including consensus, is
 // compiled once in this crate.
 
 pub(crate) mod admin;
-mod api;
 mod bonds;
 pub(crate) mod clients;
 mod creation;
 mod error;
+mod gateway;
+mod handles;
+mod member;
+mod node;
+mod operations;
 mod state;
 mod status;
 mod supervisor;
@@ -77,34 +85,37 @@ pub(crate) use admin::authorization::Keyring;
 pub(crate) use admin::backup::{Backup, BackupError, BackupInfo};
 pub(crate) use admin::operation::{ConsumerGroupChange, Operation, OperationRefused};
 pub(crate) use admin::skipped::SkippedEntries;
-pub use api::admin::GroupAdmin;
-
-pub(crate) use api::backups::{backup, restore};
-pub use api::builder::GroupBuilder;
-pub(crate) use api::commands::{COMMAND_TIMEOUT, CommandSender};
-pub use api::conditions::{Committed, GroupConditions};
-pub(crate) use api::credentials;
-pub(crate) use api::feature::{Feature, FeatureReport};
-pub(crate) use api::handle::ClosingGuard;
-pub use api::handle::Group;
-pub(crate) use api::local::LocalMember;
-pub(crate) use api::operate::{force_creation, operate};
-pub(crate) use api::options::LocalReplica;
-pub use api::pending::{Executed, Pending, PendingMany};
-pub(crate) use api::readiness::{ReadinessBlock, StartupDelay};
-pub use api::registry::Groups;
-pub(crate) use api::registry::{GroupsSetup, start};
-pub(crate) use api::service::{
-    ClientService, ClientWatches, CommandRefusal, ReadContext, ServiceError, ServiceResult,
-    WatchEvent,
-};
-pub(crate) use api::table::ListedMember;
 pub(crate) use bonds::links::BondProtocol as BondLinks;
 pub use clients::{Gateway, GroupClient};
 pub(crate) use clients::{GroupAccess, MemberVerifier, WatchSlot, decode_parts};
 pub(crate) use creation::{Registrations, Setup as CreationSetup, read_registrations};
 pub(crate) use error::empty_key;
 pub use error::{CommandError, QueryError, Stopped};
+pub(crate) use gateway::server::serve as serve_clients;
+pub use handles::admin::GroupAdmin;
+pub use handles::builder::GroupBuilder;
+pub use handles::conditions::{Committed, GroupConditions};
+pub(crate) use handles::group::ClosingGuard;
+pub use handles::group::Group;
+pub use handles::registry::Groups;
+pub(crate) use handles::registry::{GroupsSetup, start};
+pub(crate) use member::commands::{COMMAND_TIMEOUT, CommandSender};
+pub(crate) use member::feature::{Feature, FeatureReport};
+pub(crate) use member::local::LocalMember;
+pub use member::pending::{Executed, Pending, PendingMany};
+pub use member::query::{Consistency, Queried};
+pub(crate) use member::service::{
+    ClientService, ClientWatches, CommandRefusal, ReadContext, ServiceError, ServiceResult,
+    WatchEvent,
+};
+pub(crate) use member::storage::GroupStorage;
+pub(crate) use node::client_links::ClientProtocol;
+pub(crate) use node::credentials;
+pub(crate) use node::options::LocalReplica;
+pub(crate) use node::readiness::{ReadinessBlock, StartupDelay};
+pub(crate) use node::table::ListedMember;
+pub(crate) use operations::backups::{backup, restore};
+pub(crate) use operations::operate::{force_creation, operate};
 pub use smalti_consensus::application::{ApplyContext, Effects};
 pub use smalti_consensus::bonds::{BondInfo, BondRefusal, BondState, Config as BondsConfig};
 pub(crate) use smalti_consensus::clients::{ReadAnswer, ReadMode};
@@ -125,11 +136,9 @@ pub use status::health::Unavailable;
 pub use status::{Bond, Bonds, GroupStatus, IndexRange};
 pub(crate) use status::{commands, metrics};
 pub(crate) use supervisor::ContentType;
-pub use worker::query::{Consistency, Queried};
-pub(crate) use worker::storage::GroupStorage;
 #[cfg(feature = "testing")]
 pub(crate) use {
-    admin::backup::BackupRecord, api::stored::GroupDescriptor, state::adapter::Versions,
+    admin::backup::BackupRecord, node::stored::GroupDescriptor, state::adapter::Versions,
 };
 
 pub use crate::admin::inspection::ListedGroup;

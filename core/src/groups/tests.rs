@@ -16,8 +16,8 @@ use smalti_consensus::config::Config;
 use smalti_consensus::entries::COMMAND_LEN_MAX;
 use smalti_consensus::keys::{GroupKey, WriteKey};
 
-use super::api::commands::BUDGET;
-use super::api::pending::COST_UNIT;
+use super::member::commands::BUDGET;
+use super::member::pending::COST_UNIT;
 use super::{
     CommandError, Consistency, Group, GroupEvent, QueryError, Serialized, StateMachine, Stopped,
     Storage,

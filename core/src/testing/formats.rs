@@ -28,7 +28,7 @@ pub fn visit_formats(visitor: &mut impl FormatVisitor) {
     visit_protocol::<discovery::Gossip>(visitor);
     visit_protocol::<discovery::ticket_store::TicketProtocol>(visitor);
     visit_protocol::<functions::FunctionProtocol>(visitor);
-    visit_protocol::<groups::clients::ClientProtocol>(visitor);
+    visit_protocol::<groups::ClientProtocol>(visitor);
     visit_protocol::<groups::Registrations>(visitor);
     visit_protocol::<relays::RelayProtocol>(visitor);
     visit_protocol::<streams::Subscriptions>(visitor);

@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use smalti_base::wire;
 
 use super::handle::{Gateway, GatewayHold, WatchSlot};
-use crate::groups::api::service::ReadOutput;
-use crate::groups::worker::inbox::MemberInbox;
+use crate::groups::member::inbox::MemberInbox;
+use crate::groups::member::service::ReadOutput;
 use crate::groups::{
     ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
     ServiceError,

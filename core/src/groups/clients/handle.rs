@@ -23,7 +23,7 @@ use tokio_util::sync::DropGuard;
 use super::access::decode_parts;
 use super::search::MemberSearch;
 use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest};
-use crate::groups::api::commands::CommandQueue;
+use crate::groups::member::commands::CommandQueue;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::{
     CommandError, CommandSender, Consistency, Executed, GroupBuilder, GroupCredentials, Groups,

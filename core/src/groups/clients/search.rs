@@ -15,11 +15,11 @@ use smalti_consensus::clients::{
     SelectionInput, SelectionOutput, Service,
 };
 
-use super::server::{queue, receive};
 use super::target::{ClientTarget, MemberLink};
 use crate::connections::link::LinkReceiver;
 use crate::connections::{LinkError, Suspects};
 use crate::discovery::CatalogWatch;
+use crate::groups::node::client_links::{queue, receive};
 use crate::groups::{GroupCredentials, Groups};
 use crate::runtime::BoxFuture;
 use crate::task::timer::Timer;

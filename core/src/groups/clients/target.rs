@@ -11,12 +11,12 @@ use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::event_log::EventStart;
 use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 
-use super::ClientProtocol;
-use super::server::{RequestAnswer, queue, receive, session};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
-use crate::groups::api::client_links::{ExpectedStreams, GatewayOpened};
 use crate::groups::credentials;
+use crate::groups::node::client_links::ClientProtocol;
+use crate::groups::node::client_links::{ExpectedStreams, GatewayOpened};
+use crate::groups::node::client_links::{RequestAnswer, queue, receive, session};
 use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 

@@ -17,11 +17,11 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::search::{AttachedMember, MemberSearch, SearchEvent};
-use super::server::{queue, receive};
 use super::target::ClientTarget;
 use crate::connections::{LinkError, describe_attempt};
-use crate::groups::api::commands::{CommandQueue, Submission};
-use crate::groups::worker::calls::PendingCalls;
+use crate::groups::member::calls::PendingCalls;
+use crate::groups::member::commands::{CommandQueue, Submission};
+use crate::groups::node::client_links::{queue, receive};
 use crate::groups::{GroupStatus, Groups, QueryError, Stopped};
 use crate::runtime::coop::cooperate;
 use crate::runtime::oneshot;

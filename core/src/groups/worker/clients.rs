@@ -4,7 +4,7 @@ use smalti_base::time::Instant;
 use smalti_consensus::clients::ClientId;
 
 use super::GroupWorker;
-use super::inbox::ClientEvent;
+use crate::groups::member::inbox::ClientEvent;
 
 impl GroupWorker {
     pub(super) fn handle_client(&mut self, now: Instant, id: ClientId, event: ClientEvent) {

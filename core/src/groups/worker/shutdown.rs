@@ -2,11 +2,11 @@
 
 use smalti_consensus::driver::{Outcome, Rejection, WriteId};
 
-use super::resources::SnapshotNeeds;
 use super::{GroupWorker, StoreCleanup, WorkerExit};
 use crate::groups::error::{QueryError, Stopped};
+use crate::groups::member::inbox::Event;
+use crate::groups::member::resources::SnapshotNeeds;
 use crate::groups::status::event::GroupEvent;
-use crate::groups::worker::inbox::Event;
 use crate::observer;
 
 impl GroupWorker {

@@ -1,32 +1,11 @@
 //! Reports the storage of a group, which a member without a disk learns from the other members.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::driver::Role;
 
 use super::GroupWorker;
 use crate::task::warn_limited;
-
-/// The storage of a group. It is durable even if this member holds its replica in memory.
-#[derive(Clone, Debug)]
-pub(crate) struct GroupStorage {
-    is_durable: Arc<AtomicBool>,
-}
-
-impl GroupStorage {
-    pub(in crate::groups) fn new(storage: Storage) -> Self {
-        Self {
-            is_durable: Arc::new(AtomicBool::new(storage == Storage::Durable)),
-        }
-    }
-
-    pub(crate) fn is_durable(&self) -> bool {
-        self.is_durable.load(Ordering::Acquire)
-    }
-}
 
 impl GroupWorker {
     /// Passes an adopted storage to the gateway and the registrars, and warns if the member leads
@@ -35,8 +14,7 @@ impl GroupWorker {
         let storage = self.parts.machine.config().storage;
         let is_durable = storage == Storage::Durable;
         if self.member.storage.is_durable() != is_durable {
-            let shared = &self.member.storage.is_durable;
-            shared.store(is_durable, Ordering::Release);
+            self.member.storage.set(storage);
             let input = GroupInput::Storage(storage);
             self.context.creation.send(self.member.group, input);
         }

@@ -57,7 +57,7 @@ struct ProtocolListeners {
     registrations: Listener<Registrations>,
     admin: Listener<AdminProtocol>,
     tickets: Listener<TicketProtocol>,
-    clients: Listener<groups::clients::ClientProtocol>,
+    clients: Listener<groups::ClientProtocol>,
     calls: Listener<functions::FunctionProtocol>,
     relay: Option<Listener<RelayProtocol>>,
 }
@@ -217,7 +217,7 @@ impl NetworkBuilder {
             bonds: self.bonds.unwrap_or(self.config.bonds),
             consensus: self.config.consensus,
         });
-        groups::clients::serve(groups.clone(), listeners.clients);
+        groups::serve_clients(groups.clone(), listeners.clients);
         let inspected = InspectionSources {
             discovery: discovery.clone(),
             groups: groups.clone(),

@@ -1,0 +1,18 @@
+//! The public interface of groups.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | `registry` | `Groups`, which starts and stops the components of a node |
+//! | `builder` | The options of a group |
+//! | `group`, `admin` | The handles of a group |
+//! | `membership` | The state that the clones of a handle share |
+//! | `conditions` | Futures that wait for the status |
+//! | `machine_service` | The feature of an application's state machine |
+
+pub(super) mod admin;
+pub(super) mod builder;
+pub(super) mod conditions;
+pub(super) mod group;
+mod machine_service;
+mod membership;
+pub(super) mod registry;
