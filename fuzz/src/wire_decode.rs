@@ -26,7 +26,7 @@ use smalti_consensus::entries::{
 use smalti_consensus::event_log::{EventBatch, EventPosition, EventStart};
 use smalti_consensus::events::{EventFollower, EventReply, FollowStep};
 use smalti_consensus::ids::{Generation, Index, Member, Run, Sequence, Term};
-use smalti_consensus::keys::{GroupSession, OperatorKeys, OperatorProof, SessionKind};
+use smalti_consensus::keys::{OperatorKeys, OperatorProof, ProofProtocol, ProofScope};
 use smalti_consensus::messages::Envelope;
 use smalti_discovery::{
     Aged, Catalog, EntryId, Fingerprint, Message, PeerEntry, Priority, SignedPeerEntry, StreamInfo,
@@ -507,14 +507,14 @@ fn event_messages() -> (ClientOpening, Vec<EventReply>) {
         ..EventPosition::default()
     };
     let group = GroupId::named("fuzz");
-    let session = GroupSession {
-        kind: SessionKind::Client,
+    let scope = ProofScope {
+        kind: ProofProtocol::Client,
         group,
         binding: BINDING,
     };
     let request = ClientRequest {
         group,
-        proof: OperatorProof::new(&session, &OperatorKeys::default()),
+        proof: OperatorProof::new(&scope, &OperatorKeys::default()),
         service: Service::Events(EventStart::At(at(3)), None),
     };
     let request = ClientOpening::Request(LinkNumber(0), Box::new(request));

@@ -7,7 +7,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, Exchange, OperationError, Request,
-    VerifiedMember, exchange, pipe, recv_part, send_parts, session,
+    VerifiedMember, exchange, pipe, proof_scope, recv_part, send_parts,
 };
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
@@ -134,11 +134,11 @@ impl<'a> AdminClient<'a> {
             AdminMessage::Request(Request {
                 group,
                 command,
-                proof: OperatorProof::new(&session(link, group), &self.keys),
+                proof: OperatorProof::new(&proof_scope(link, group), &self.keys),
             })
         };
         let Exchange { link, response } = exchange(self.connections, peer, request).await?;
-        let session = session(&link, group);
+        let scope = proof_scope(&link, group);
         let Some(AdminMessage::Answer(answer)) = response else {
             return Err(LinkError::NoResponse { peer }.into());
         };
@@ -152,7 +152,7 @@ impl<'a> AdminClient<'a> {
         }
         // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
         // data, or pretend to have run a command.
-        let has_keys = proof.is_some_and(|proof| proof.is_valid(&session, &self.keys));
+        let has_keys = proof.is_some_and(|proof| proof.is_valid(&scope, &self.keys));
         if !has_keys
             || !credentials::has_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await
         {

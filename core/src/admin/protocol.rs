@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::wire::{Alpn, WireVersion, bounded_list};
-use smalti_consensus::keys::{GroupSession, MemberProof, OperatorProof, SessionKind};
+use smalti_consensus::keys::{MemberProof, OperatorProof, ProofProtocol, ProofScope};
 use smalti_discovery::GROUPS_MAX;
 use tokio::io::{AsyncReadExt, DuplexStream};
 
@@ -170,10 +170,10 @@ pub(super) async fn exchange(
     }
 }
 
-/// Returns the session to which the proofs on `link` are bound.
-pub(super) fn session(link: &Link<AdminProtocol>, group: GroupId) -> GroupSession {
-    GroupSession {
-        kind: SessionKind::Admin,
+/// Returns the scope of the proofs on `link`.
+pub(super) fn proof_scope(link: &Link<AdminProtocol>, group: GroupId) -> ProofScope {
+    ProofScope {
+        kind: ProofProtocol::Admin,
         group,
         binding: link.guard().binding(),
     }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures_util::future::join;
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::mutant;
-use smalti_consensus::keys::{GroupSession, MemberProof};
+use smalti_consensus::keys::{MemberProof, ProofScope};
 use tokio::io::AsyncWriteExt;
 
 use super::inspection::{InspectionSources, Report};
 use super::protocol::{
     AdminAccepted, AdminMessage, AdminProtocol, Command, OperationError, PART_TIMEOUT, Request,
-    pipe, recv_part, send_parts, session,
+    pipe, proof_scope, recv_part, send_parts,
 };
 use crate::connections::link::Link;
 use crate::connections::{LinkError, Listener, Permit};
@@ -113,10 +113,10 @@ impl AdminResponder {
     async fn run_command(&mut self, request: &Request) -> Result<(), LinkError> {
         let Request { group, command, .. } = *request;
         let groups = self.node.groups.clone();
-        let session = session(&self.link, group);
+        let scope = proof_scope(&self.link, group);
         let operators = self.operators.clone();
         let peer = self.link.peer();
-        let authorized = || authorize(&groups, operators.as_deref(), peer, &session, request);
+        let authorized = || authorize(&groups, operators.as_deref(), peer, &scope, request);
         let mut answer = authorized().await;
         // Only an authorized command may exceed the deadline of the permit.
         if answer.is_ok() && command.is_slow() {
@@ -248,7 +248,7 @@ async fn authorize(
     groups: &Groups,
     operators: Option<&BTreeSet<PeerId>>,
     peer: PeerId,
-    session: &GroupSession,
+    scope: &ProofScope,
     request: &Request,
 ) -> Result<AdminAccepted, OperationRefused> {
     let proof = &request.proof;
@@ -265,12 +265,12 @@ async fn authorize(
     let required = required.filter(|_| is_applicable);
     let required = required.ok_or(OperationRefused::NotAMember)?;
     if operators.is_none() {
-        if !proof.proves_group_key(session, &required.key) {
+        if !proof.proves_group_key(scope, &required.key) {
             return Err(OperationRefused::MissingGroupKey);
         }
         // Admin commands can replace and delete all data, so they require the write key.
         let verifier = required.verifier;
-        if verifier.is_some_and(|verifier| !proof.proves_write_key(session, &verifier)) {
+        if verifier.is_some_and(|verifier| !proof.proves_write_key(scope, &verifier)) {
             return Err(OperationRefused::MissingWriteKey);
         }
         let gate = keyring.as_ref().and_then(|it| it.gate.as_ref());
@@ -286,7 +286,7 @@ async fn authorize(
         }
     }
     Ok(AdminAccepted {
-        proof: keyring.map(|it| Box::new(MemberProof::new(session, &it.key, &it.access))),
+        proof: keyring.map(|it| Box::new(MemberProof::new(scope, &it.key, &it.access))),
         requires_tickets: required.requires_tickets,
     })
 }

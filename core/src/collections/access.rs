@@ -11,7 +11,7 @@ use smalti_collections::{Command, ElementEncodeError, OnUnknownFields, Operation
 
 use super::config::CollectionConfig;
 use super::error::WriteError;
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use crate::collections::kinds::{Batch, Results};
 use crate::groups::{
     CommandError, Executed, GroupAccess, Queried, QueryError, ReadMode, decode_parts,
@@ -32,7 +32,7 @@ pub(crate) struct CollectionAccess {
     /// See [`CollectionConfig::drop_unknown_fields`].
     pub(super) on_unknown_fields: OnUnknownFields,
     /// The replica of a member.
-    replica: Option<Arc<MemberShared>>,
+    replica: Option<Arc<ReplicaShared>>,
     /// The queued updates of a map, whose type depends on its elements.
     pub(super) updates: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
@@ -41,7 +41,7 @@ impl CollectionAccess {
     pub(super) fn new(
         access: GroupAccess,
         config: &CollectionConfig,
-        replica: Option<Arc<MemberShared>>,
+        replica: Option<Arc<ReplicaShared>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             access,

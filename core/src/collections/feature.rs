@@ -10,7 +10,7 @@ use smalti_collections::remote::ElementTypes;
 
 use super::collection_kind::CollectionKind;
 use super::lease_expiry;
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use super::service::CollectionService;
 use crate::groups::{ClientService, Feature, FeatureReport, LocalMember};
 
@@ -20,7 +20,7 @@ pub(crate) struct CollectionFeature {
     pub(super) signature: UniqueId,
     pub(super) types: Arc<ElementTypes>,
     pub(super) new_machine: fn() -> CollectionMachine,
-    pub(super) shared: Arc<MemberShared>,
+    pub(super) shared: Arc<ReplicaShared>,
     /// The task that the handles of a set of leases share. Its type belongs to a higher layer.
     pub(super) lease_task: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }

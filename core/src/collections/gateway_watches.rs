@@ -12,7 +12,7 @@ use smalti_collections::{Row, WatchId, WatchItem, WatcherId, WatcherKind};
 use smalti_consensus::clients::MESSAGE_LEN_MAX;
 use smalti_consensus::ids::Version;
 
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use crate::groups::{ClientWatches, ReadAnswer, ServiceError, WatchEvent};
 
 /// The size of the changes in bytes at which a result includes no further version.
@@ -25,14 +25,14 @@ pub(super) fn encode_reply(reply: &CollectionReply) -> Bytes {
 /// The watches of one client.
 pub(super) struct GatewayWatches {
     types: Arc<ElementTypes>,
-    shared: Arc<MemberShared>,
+    shared: Arc<ReplicaShared>,
     id: WatcherId,
     is_progress_due: bool,
 }
 
 impl GatewayWatches {
     /// Registers a client in the collection's table of watches.
-    pub(super) fn open(types: Arc<ElementTypes>, shared: Arc<MemberShared>) -> Self {
+    pub(super) fn open(types: Arc<ElementTypes>, shared: Arc<ReplicaShared>) -> Self {
         Self {
             types,
             id: shared

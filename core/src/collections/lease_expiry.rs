@@ -9,7 +9,7 @@ use smalti_collections::leases::LeaseOperation;
 use smalti_collections::sessions::SessionExpiry;
 use smalti_collections::{Command, Operations};
 
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use crate::groups::{CommandSender, Condition};
 use crate::observer;
 use crate::runtime::BoxFuture;
@@ -17,7 +17,7 @@ use crate::task::optional;
 use crate::task::timer::Timer;
 
 /// Runs until the member has stopped.
-pub(super) async fn run(commands: CommandSender, id: StoreId, shared: Arc<MemberShared>) {
+pub(super) async fn run(commands: CommandSender, id: StoreId, shared: Arc<ReplicaShared>) {
     let runtime = commands.tasks.runtime();
     let mut timer = Timer::new(runtime.clone());
     let mut expiry = SessionExpiry::default();

@@ -17,8 +17,8 @@ use super::collection_kind::CollectionKind;
 use super::config::CollectionConfig;
 use super::error::incompatible_key;
 use super::feature::CollectionFeature;
-use super::member::{CollectionMember, MemberShared};
 use super::name::CollectionName;
+use super::replica::{CollectionReplica, ReplicaShared};
 use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;
@@ -51,7 +51,7 @@ pub(super) struct OpenCollection {
     pub(super) id: StoreId,
     pub(super) access: Arc<CollectionAccess>,
     pub(super) group: Group,
-    shared: Arc<MemberShared>,
+    shared: Arc<ReplicaShared>,
 }
 
 /// Opens a collection.
@@ -135,7 +135,7 @@ impl CollectionType {
     fn replica(
         self,
         id: StoreId,
-        shared: &Arc<MemberShared>,
+        shared: &Arc<ReplicaShared>,
         config: &CollectionConfig,
         is_reader: bool,
     ) -> LocalReplica {
@@ -148,7 +148,7 @@ impl CollectionType {
             lease_task: Mutex::default(),
         };
         LocalReplica {
-            state: Box::new(CollectionMember::new(self.kind, shared.clone())),
+            state: Box::new(CollectionReplica::new(self.kind, shared.clone())),
             preference: (!is_reader).then(|| config.preference()),
             version: config.version,
             contents: Some(self.id),
@@ -156,8 +156,8 @@ impl CollectionType {
         }
     }
 
-    fn new_state(self) -> Arc<MemberShared> {
-        Arc::new(MemberShared::new((self.new_machine)()))
+    fn new_state(self) -> Arc<ReplicaShared> {
+        Arc::new(ReplicaShared::new((self.new_machine)()))
     }
 
     /// Joins `group` with the empty state `shared`. Returns the state that the member uses, which
@@ -166,10 +166,10 @@ impl CollectionType {
         self,
         id: StoreId,
         group: GroupBuilder<NoOp>,
-        shared: &Arc<MemberShared>,
+        shared: &Arc<ReplicaShared>,
         config: &CollectionConfig,
         is_reader: bool,
-    ) -> Result<(Group, GroupAccess, Arc<MemberShared>), Error> {
+    ) -> Result<(Group, GroupAccess, Arc<ReplicaShared>), Error> {
         let replica = self.replica(id, shared, config, is_reader);
         let group = group.join_with(replica).await?;
         let feature = group.feature_of::<CollectionFeature>();
@@ -243,7 +243,7 @@ impl OpenCollection {
     async fn linearizable_read(&self) -> Result<ErasedView, QueryError> {
         let queried = self
             .group
-            .read_state(Consistency::Strong, CollectionMember::view)
+            .read_state(Consistency::Strong, CollectionReplica::view)
             .await?;
         let mut view = queried.result.complete().map_err(QueryError::Undecodable)?;
         view.version = queried.version;

@@ -11,7 +11,7 @@ use smalti_consensus::clients::FRAGMENT_LEN;
 use smalti_consensus::ids::Version;
 
 use super::gateway_watches::{GatewayWatches, encode_reply};
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use crate::groups::{
     ClientService, ClientWatches, CommandRefusal, Condition, GroupStorage, ReadAnswer, ReadContext,
     ServiceError, ServiceResult,
@@ -22,7 +22,7 @@ use crate::runtime::BoxFuture;
 pub(super) struct CollectionService {
     types: Arc<ElementTypes>,
     storage: GroupStorage,
-    shared: Weak<MemberShared>,
+    shared: Weak<ReplicaShared>,
 }
 
 impl ClientService for CollectionService {
@@ -69,7 +69,7 @@ impl CollectionService {
     pub(super) fn new(
         types: Arc<ElementTypes>,
         storage: GroupStorage,
-        shared: &Arc<MemberShared>,
+        shared: &Arc<ReplicaShared>,
     ) -> Self {
         Self {
             types,
@@ -78,7 +78,7 @@ impl CollectionService {
         }
     }
 
-    fn shared(&self) -> Result<Arc<MemberShared>, ServiceError> {
+    fn shared(&self) -> Result<Arc<ReplicaShared>, ServiceError> {
         self.shared.upgrade().ok_or(ServiceError::Unavailable)
     }
 

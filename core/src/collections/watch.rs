@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::access::CollectionAccess;
-use super::member::MemberShared;
+use super::replica::ReplicaShared;
 use crate::groups::{GroupStatus, QueryError, ReadMode, Stopped, WatchSlot, decode_parts};
 use crate::runtime::{BoxFuture, oneshot};
 use crate::task::warn_limited;
@@ -298,7 +298,7 @@ impl<T> fmt::Debug for Watch<T> {
 
 /// A watch of the local replica.
 pub(super) struct MemberWatch {
-    shared: Arc<MemberShared>,
+    shared: Arc<ReplicaShared>,
     id: WatchId,
     keys: KeyRange,
     /// The target that the table has.
@@ -308,7 +308,7 @@ pub(super) struct MemberWatch {
 
 impl MemberWatch {
     pub(super) fn new(
-        shared: Arc<MemberShared>,
+        shared: Arc<ReplicaShared>,
         status: &watch::Sender<GroupStatus>,
         keys: KeyRange,
         since: Option<Version>,

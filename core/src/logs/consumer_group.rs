@@ -18,11 +18,11 @@ use smalti_collections::log::{
     MessageKey, Queue, StoredMessage, WorkerFailure,
 };
 
+use super::access::LogAccess;
 use super::delivery::{DeliveryState, LogDelivery};
 use super::error::LogError;
 use super::fetch::{FetchError, MessageFetcher};
 use super::handle::{Log, decode};
-use super::member::LogAccess;
 use super::service::{DEAD_LETTERS_MAX, LogQuery};
 use super::workers::ConsumerGuard;
 use crate::groups::{Generation, ReadMode};

@@ -19,9 +19,9 @@ use smalti_collections::log::{
 };
 
 use super::LogStats;
+use super::access::{LogAccess, catch_up, join, offset};
 use super::error::LogError;
 use super::machine::Message;
-use super::member::{LogAccess, catch_up, join, offset};
 use super::message_types::MessageType;
 use super::outputs::OutputConsumerBuilder;
 use super::service::LogQuery;
@@ -83,8 +83,8 @@ impl<T: DeserializeOwned + 'static> Replicated for Log<T> {
                 catch_up(&joined.group, retention).await?;
             }
             joined.group.retain_member();
-            let member = LogAccess::member(network, &joined, config.version);
-            Ok(Self::with(joined.group.share(true), member))
+            let access = LogAccess::member(network, &joined, config.version);
+            Ok(Self::with(joined.group.share(true), access))
         })
     }
 
@@ -96,8 +96,8 @@ impl<T: DeserializeOwned + 'static> Replicated for Log<T> {
             let config = builder.config;
             let group = config.group(network.groups(), LOG_KIND, builder.name)?;
             let gateway = group.connect().await?;
-            let member = LogAccess::client(network, &gateway, config.version);
-            Ok(Log::with(gateway, member))
+            let access = LogAccess::client(network, &gateway, config.version);
+            Ok(Log::with(gateway, access))
         })
     }
 }

@@ -6,11 +6,11 @@ use smalti_base::time::Duration;
 use smalti_collections::log::{LogChore, LogControl, MessageKey, WorkerCommand, split_key};
 use smalti_collections::sessions::SessionExpiry;
 
+use super::access::execute;
 use super::admin::ExportedLog;
 use super::error::LogError;
 use super::fetch::{FetchError, MessageFetcher};
 use super::machine::LogOperation;
-use super::member::execute;
 use crate::groups::{CommandSender, Condition, GroupStatus, Groups};
 use crate::runtime::BoxFuture;
 use crate::task::timer::Timer;

@@ -38,6 +38,7 @@
 //!   acknowledged, either normally or as a dead letter, unless you skip it or declare it lost. At
 //!   most one message of a key is in flight.
 
+mod access;
 mod admin;
 mod consumer_group;
 mod delivery;
@@ -47,17 +48,16 @@ mod fetch;
 mod handle;
 mod machine;
 mod maintenance;
-mod member;
 mod message_types;
 mod outputs;
 mod service;
 mod workers;
 
+pub(crate) use access::{join, replica};
 pub use consumer_group::{ConsumerGroupBuilder, GroupConsumer};
 pub use delivery::LogDelivery;
 pub use error::LogError;
 pub use handle::Log;
-pub(crate) use member::{join, replica};
 pub use message_types::AnyMessage;
 pub use outputs::OutputConsumerBuilder;
 pub use smalti_collections::log::{

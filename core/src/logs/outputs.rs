@@ -20,8 +20,8 @@ use smalti_messaging::streams::segment::{Header, Segment};
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition};
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::access::check_key;
 use super::error::LogError;
-use super::member::check_key;
 use crate::groups::clients::{EventClient, Followed};
 use crate::groups::{Group, GroupBuilder, GroupCredentials, Groups, StateMachine, Stopped};
 use crate::store::events::reader::EventStore;

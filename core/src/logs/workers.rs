@@ -13,9 +13,9 @@ use smalti_collections::log::{
 use smalti_collections::sessions::Moment;
 use tokio::sync::Notify;
 
+use super::access::{LogAccess, execute};
 use super::error::LogError;
 use super::machine::{LogOperation, LogReply};
-use super::member::{LogAccess, execute};
 use super::service::{Availability, LogQuery};
 use crate::groups::{CommandError, Condition, Generation, GroupStatus, ReadMode, Stopped};
 use crate::runtime::{BoxFuture, Runtime};

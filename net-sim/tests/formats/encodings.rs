@@ -12,7 +12,7 @@ use smalti_base::id::{Incarnation, NetworkId, SecretKey, Tag};
 use smalti_base::time::{Instant, WallTime};
 use smalti_base::wire::{self, ChannelBinding, Hello, NetworkSecret, PeerAddr};
 use smalti_consensus::keys::{
-    GroupKey, GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
+    GroupKey, MemberProof, OperatorKeys, OperatorProof, ProofProtocol, ProofScope, WriteAccess,
     WriteKey,
 };
 use smalti_consensus::testing::{Format, FormatVisitor};
@@ -174,19 +174,19 @@ fn computed() -> Vec<(&'static str, Vec<u8>)> {
     let group_key = GroupKey::from_secret("key");
     let write_key = WriteKey::from_secret("write");
     let group = group_key.group_id(Some(&write_key.verifier()));
-    let session = |kind| GroupSession {
+    let scope = |kind| ProofScope {
         kind,
         group,
         binding,
     };
     let access = WriteAccess::Writer(write_key.clone());
-    let answer = |kind| encoded(&MemberProof::new(&session(kind), &group_key, &access));
+    let answer = |kind| encoded(&MemberProof::new(&scope(kind), &group_key, &access));
     let keys = OperatorKeys {
         candidates: vec![group_key.clone()],
         is_secret: true,
         write_key: Some(write_key),
     };
-    let request = |kind| encoded(&OperatorProof::new(&session(kind), &keys));
+    let request = |kind| encoded(&OperatorProof::new(&scope(kind), &keys));
     let bond = binding.local_transcript(wire::Purpose::Bond(group));
 
     vec![
@@ -195,10 +195,10 @@ fn computed() -> Vec<(&'static str, Vec<u8>)> {
         ("signed peer entry", encoded(&entry)),
         ("group id", encoded(&group)),
         ("bond transcript", bond.as_bytes().into()),
-        ("client request proof", request(SessionKind::Client)),
-        ("client answer proof", answer(SessionKind::Client)),
-        ("admin request proof", request(SessionKind::Admin)),
-        ("admin answer proof", answer(SessionKind::Admin)),
+        ("client request proof", request(ProofProtocol::Client)),
+        ("client answer proof", answer(ProofProtocol::Client)),
+        ("admin request proof", request(ProofProtocol::Admin)),
+        ("admin answer proof", answer(ProofProtocol::Admin)),
         ("stream segment", segment(false)),
         ("filtered stream segment", segment(true)),
         (

@@ -14,9 +14,9 @@ use super::{GroupKey, PublicKey, WriteAccess, WriteKey, WriteVerifier};
 /// its request exceeds the maximum size of a message.
 const MACS_MAX: usize = 4_096;
 
-/// The protocol of a session. A proof for one protocol is invalid in the other.
+/// The protocol of a request. A proof for one protocol is invalid in the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionKind {
+pub enum ProofProtocol {
     /// A client reads or writes the group's data.
     Client,
     /// An operator runs an admin command.
@@ -25,27 +25,27 @@ pub enum SessionKind {
 
 /// The protocol, the group and the connection for which the proofs of one request are valid.
 #[derive(Clone, Copy, Debug)]
-pub struct GroupSession {
+pub struct ProofScope {
     /// The protocol.
-    pub kind: SessionKind,
+    pub kind: ProofProtocol,
     /// The group to which the request applies.
     pub group: GroupId,
     /// The connection, as this node sees it.
     pub binding: ChannelBinding,
 }
 
-impl GroupSession {
+impl ProofScope {
     const fn request(&self) -> Purpose {
         match self.kind {
-            SessionKind::Client => Purpose::ClientRequest(self.group),
-            SessionKind::Admin => Purpose::AdminRequest(self.group),
+            ProofProtocol::Client => Purpose::ClientRequest(self.group),
+            ProofProtocol::Admin => Purpose::AdminRequest(self.group),
         }
     }
 
     const fn answer(&self) -> Purpose {
         match self.kind {
-            SessionKind::Client => Purpose::ClientAnswer(self.group),
-            SessionKind::Admin => Purpose::AdminAnswer(self.group),
+            ProofProtocol::Client => Purpose::ClientAnswer(self.group),
+            ProofProtocol::Admin => Purpose::AdminAnswer(self.group),
         }
     }
 }
@@ -73,8 +73,8 @@ pub struct OperatorProof {
 impl OperatorProof {
     /// Creates the proof of `keys`.
     #[must_use]
-    pub fn new(session: &GroupSession, keys: &OperatorKeys) -> Self {
-        let transcript = session.binding.local_transcript(session.request());
+    pub fn new(scope: &ProofScope, keys: &OperatorKeys) -> Self {
+        let transcript = scope.binding.local_transcript(scope.request());
         let macs = keys
             .candidates
             .iter()
@@ -90,16 +90,16 @@ impl OperatorProof {
 
     /// Returns whether the operator knows `key`.
     #[must_use]
-    pub fn proves_group_key(&self, session: &GroupSession, key: &GroupKey) -> bool {
-        let transcript = session.binding.peer_transcript(session.request());
+    pub fn proves_group_key(&self, scope: &ProofScope, key: &GroupKey) -> bool {
+        let transcript = scope.binding.peer_transcript(scope.request());
         let key = key.proof_key();
         self.macs.iter().any(|mac| key.verify(&transcript, mac))
     }
 
     /// Returns whether the operator knows the write key of `verifier`.
     #[must_use]
-    pub fn proves_write_key(&self, session: &GroupSession, verifier: &WriteVerifier) -> bool {
-        let transcript = session.binding.peer_transcript(session.request());
+    pub fn proves_write_key(&self, scope: &ProofScope, verifier: &WriteVerifier) -> bool {
+        let transcript = scope.binding.peer_transcript(scope.request());
         let signature = self.signature.as_ref();
         signature.is_some_and(|signature| verifier.verify(transcript.as_bytes(), signature).is_ok())
     }
@@ -116,8 +116,8 @@ pub struct MemberProof {
 impl MemberProof {
     /// Creates the proof of a node that has `access` to the group of `key`.
     #[must_use]
-    pub fn new(session: &GroupSession, key: &GroupKey, access: &WriteAccess) -> Self {
-        let transcript = session.binding.local_transcript(session.answer());
+    pub fn new(scope: &ProofScope, key: &GroupKey, access: &WriteAccess) -> Self {
+        let transcript = scope.binding.local_transcript(scope.answer());
         Self {
             public: key.public_key(access.verifier().as_ref()),
             signature: access.signer(key).sign(transcript.as_bytes()),
@@ -125,12 +125,12 @@ impl MemberProof {
         }
     }
 
-    /// Returns whether the node is a writer of the session's group, and the group uses the secret
+    /// Returns whether the node is a writer of the scope's group, and the group uses the secret
     /// keys in `keys`.
     #[must_use]
-    pub fn is_valid(&self, session: &GroupSession, keys: &OperatorKeys) -> bool {
-        let transcript = session.binding.peer_transcript(session.answer());
-        if self.public.group_id() != session.group
+    pub fn is_valid(&self, scope: &ProofScope, keys: &OperatorKeys) -> bool {
+        let transcript = scope.binding.peer_transcript(scope.answer());
+        if self.public.group_id() != scope.group
             || !self.public.verify(transcript.as_bytes(), &self.signature)
         {
             return false;
@@ -146,7 +146,7 @@ impl MemberProof {
             return false;
         }
         let is_group_key = |key: &&GroupKey| {
-            [key.group_id(None), key.group_id(Some(&verifier))].contains(&session.group)
+            [key.group_id(None), key.group_id(Some(&verifier))].contains(&scope.group)
         };
         // Groups can share a write key, so the signature alone does not prove the group key.
         match keys.candidates.iter().find(is_group_key) {
@@ -171,9 +171,9 @@ mod tests {
         exporter: [7; 32],
     };
 
-    fn session(binding: ChannelBinding) -> GroupSession {
-        GroupSession {
-            kind: SessionKind::Admin,
+    fn proof_scope(binding: ChannelBinding) -> ProofScope {
+        ProofScope {
+            kind: ProofProtocol::Admin,
             group: KEY.group_id(Some(&WRITE_KEY.verifier())),
             binding,
         }
@@ -188,49 +188,49 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_proof_is_valid_only_at_the_receiver_in_its_session() {
+    fn each_part_of_a_proof_is_valid_only_at_the_receiver_in_its_scope() {
         let verifier = WRITE_KEY.verifier();
-        let sender = session(BINDING);
-        let receiver = session(BINDING.reversed());
+        let sender = proof_scope(BINDING);
+        let receiver = proof_scope(BINDING.reversed());
         let operator = OperatorProof::new(&sender, &keys());
         let member = MemberProof::new(&sender, &KEY, &WriteAccess::Writer(WRITE_KEY));
         let exporter = [8; 32];
-        let kind = SessionKind::Client;
+        let kind = ProofProtocol::Client;
         let group = OTHER_KEY.group_id(Some(&verifier));
         #[rustfmt::skip]
-        let sessions = [
+        let scopes = [
             (receiver, true),
             (sender, false),
-            (session(ChannelBinding { exporter, ..receiver.binding }), false),
-            (GroupSession { kind, ..receiver }, false),
-            (GroupSession { group, ..receiver }, false),
+            (proof_scope(ChannelBinding { exporter, ..receiver.binding }), false),
+            (ProofScope { kind, ..receiver }, false),
+            (ProofScope { group, ..receiver }, false),
         ];
-        for (session, is_valid) in sessions {
-            assert_eq!(operator.proves_group_key(&session, &KEY), is_valid);
-            assert_eq!(operator.proves_write_key(&session, &verifier), is_valid);
-            assert_eq!(member.is_valid(&session, &keys()), is_valid);
+        for (scope, is_valid) in scopes {
+            assert_eq!(operator.proves_group_key(&scope, &KEY), is_valid);
+            assert_eq!(operator.proves_write_key(&scope, &verifier), is_valid);
+            assert_eq!(member.is_valid(&scope, &keys()), is_valid);
             let without_keys = OperatorKeys::default();
-            assert_eq!(member.is_valid(&session, &without_keys), is_valid);
+            assert_eq!(member.is_valid(&scope, &without_keys), is_valid);
         }
     }
 
     #[test]
     fn a_request_is_not_a_valid_answer() {
-        let sender = session(BINDING);
+        let sender = proof_scope(BINDING);
         let request = OperatorProof::new(&sender, &keys());
         let forged = MemberProof {
             public: KEY.public_key(Some(&WRITE_KEY.verifier())),
             signature: request.signature.unwrap(),
             mac: request.macs[1],
         };
-        assert!(!forged.is_valid(&session(BINDING.reversed()), &keys()));
+        assert!(!forged.is_valid(&proof_scope(BINDING.reversed()), &keys()));
     }
 
     #[test]
     fn a_writer_of_another_group_with_the_same_write_key_is_not_a_member() {
         let access = WriteAccess::Writer(WRITE_KEY);
-        let receiver = session(BINDING.reversed());
-        let mut forged = MemberProof::new(&session(BINDING), &OTHER_KEY, &access);
+        let receiver = proof_scope(BINDING.reversed());
+        let mut forged = MemberProof::new(&proof_scope(BINDING), &OTHER_KEY, &access);
         assert!(!forged.is_valid(&receiver, &OperatorKeys::default()));
         forged.public = KEY.public_key(Some(&WRITE_KEY.verifier()));
         assert!(!forged.is_valid(&receiver, &keys()));

@@ -4,7 +4,7 @@ mod admin;
 mod key;
 mod write_key;
 
-pub use admin::{GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind};
+pub use admin::{MemberProof, OperatorKeys, OperatorProof, ProofProtocol, ProofScope};
 pub use key::GroupKey;
 pub(crate) use key::PublicKey;
 pub use write_key::{WriteAccess, WriteKey, WriteVerifier};

@@ -35,7 +35,7 @@ impl GroupAccess {
         Self {
             commands: group.commands(),
             groups: group.groups().clone(),
-            reads: ReadPath::Member(group.membership.inbox.clone(), service),
+            reads: ReadPath::Member(group.opened.inbox.clone(), service),
         }
     }
 

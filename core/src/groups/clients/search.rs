@@ -29,7 +29,7 @@ use crate::watch;
 /// A change that the user of a [`MemberSearch`] must handle before it uses the stream again.
 pub(super) enum SearchEvent {
     /// A member has become the gateway.
-    Attached(AttachedMember),
+    Attached(AttachedGateway),
     /// The gateway has failed.
     Left(PeerId, FollowEnd),
     /// A request has failed.
@@ -37,7 +37,7 @@ pub(super) enum SearchEvent {
 }
 
 /// The properties that a new gateway has reported with its acceptance.
-pub(super) struct AttachedMember {
+pub(super) struct AttachedGateway {
     pub(super) may_write: bool,
     pub(super) is_durable: bool,
     pub(super) requires_tickets: bool,
@@ -249,11 +249,12 @@ impl MemberSearch {
         let Some(PendingLink::Accepted(link)) = self.pending.remove(&peer) else {
             unreachable!("only a member that has accepted is used");
         };
-        self.events.push_back(SearchEvent::Attached(AttachedMember {
-            may_write: link.accepted.may_write,
-            is_durable: link.accepted.is_durable,
-            requires_tickets: link.accepted.requires_tickets,
-        }));
+        self.events
+            .push_back(SearchEvent::Attached(AttachedGateway {
+                may_write: link.accepted.may_write,
+                is_durable: link.accepted.is_durable,
+                requires_tickets: link.accepted.requires_tickets,
+            }));
         self.gateway = Some(GatewayLink {
             link,
             buffered: 0,

@@ -16,7 +16,7 @@ use crate::connections::{LinkError, PeerWatch};
 use crate::groups::credentials;
 use crate::groups::node::client_links::ClientProtocol;
 use crate::groups::node::client_links::{ExpectedStreams, GatewayOpened};
-use crate::groups::node::client_links::{RequestAnswer, queue, receive, session};
+use crate::groups::node::client_links::{RequestAnswer, proof_scope, queue, receive};
 use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 
@@ -147,12 +147,12 @@ impl ClientTarget {
             .connections
             .open::<ClientProtocol>(peer)
             .await?;
-        let session = session(&link, group);
+        let scope = proof_scope(&link, group);
         let (mut sender, mut receiver) = link.split();
         let expected = groups.requested_links().expect(sender.connection().clone());
         let request = ClientRequest {
             group,
-            proof: OperatorProof::new(&session, &self.keys),
+            proof: OperatorProof::new(&scope, &self.keys),
             service: service.public(),
         };
         let opening = ClientOpening::Request(expected.number, Box::new(request));
@@ -160,7 +160,7 @@ impl ClientTarget {
         Ok(match receive::<RequestAnswer>(&mut receiver).await? {
             // Safety: any node can claim to be a member, so no key or value is sent or accepted
             // before a proof.
-            Ok(accepted) if accepted.proof.is_valid(&session, &self.keys) => {
+            Ok(accepted) if accepted.proof.is_valid(&scope, &self.keys) => {
                 match credentials::decide_tickets(groups.tasks(), self.gate.as_ref(), peer).await {
                     Some(true) => {
                         if let Service::Events(_, Some(filter)) = &service {

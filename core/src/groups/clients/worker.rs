@@ -16,7 +16,7 @@ use smalti_consensus::ids::Version;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::search::{AttachedMember, MemberSearch, SearchEvent};
+use super::search::{AttachedGateway, MemberSearch, SearchEvent};
 use super::target::ClientTarget;
 use crate::connections::{LinkError, describe_attempt};
 use crate::groups::member::calls::PendingCalls;
@@ -298,7 +298,7 @@ impl ClientWorker {
         }
     }
 
-    fn attach(&mut self, now: Instant, member: &AttachedMember) {
+    fn attach(&mut self, now: Instant, member: &AttachedGateway) {
         self.machine.attach(now, member.may_write);
         self.published = None;
         self.state.send_modify(|state| {

@@ -10,7 +10,7 @@ use smalti_consensus::clients::{
     KeyFilter, LinkNumber, Service,
 };
 use smalti_consensus::events::EventReply;
-use smalti_consensus::keys::{GroupSession, MemberProof};
+use smalti_consensus::keys::{MemberProof, ProofScope};
 
 use super::event_server::send_events;
 use super::stream::{AcceptedClient, GatewayStream, GatewayStreams, StreamHalves, check_health};
@@ -19,7 +19,7 @@ use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::credentials;
 use crate::groups::node::client_links::ClientProtocol;
 use crate::groups::node::client_links::{
-    GatewayOpened, RequestAnswer, queue, receive_within, session,
+    GatewayOpened, RequestAnswer, proof_scope, queue, receive_within,
 };
 use crate::groups::{Groups, Keyring, Stopped};
 use crate::tickets::{Gate, while_admitted};
@@ -55,7 +55,7 @@ pub(crate) fn serve(groups: Groups, listener: Listener<ClientProtocol>) {
 async fn authorize(
     groups: &Groups,
     peer: PeerId,
-    session: &GroupSession,
+    scope: &ProofScope,
     request: &ClientRequest,
 ) -> Result<(GatewayAccepted, Option<Gate>), GatewayRefusal> {
     let keyring = groups
@@ -63,7 +63,7 @@ async fn authorize(
         .find(request.group)
         .map(|it| it.keyring.clone());
     let Keyring { key, access, gate } = keyring.ok_or(GatewayRefusal::Unavailable)?;
-    if !request.proof.proves_group_key(session, &key) {
+    if !request.proof.proves_group_key(scope, &key) {
         return Err(GatewayRefusal::MissingGroupKey);
     }
     let has_tickets = credentials::decide_tickets(groups.tasks(), gate.as_ref(), peer).await;
@@ -72,9 +72,9 @@ async fn authorize(
     }
     let is_writer = access
         .verifier()
-        .is_none_or(|it| request.proof.proves_write_key(session, &it));
+        .is_none_or(|it| request.proof.proves_write_key(scope, &it));
     let accepted = GatewayAccepted {
-        proof: MemberProof::new(session, &key, &access),
+        proof: MemberProof::new(scope, &key, &access),
         may_write: is_writer,
         is_durable: groups
             .table()
@@ -98,10 +98,10 @@ async fn respond(
 ) -> Result<(), LinkError> {
     let peer = link.peer();
     let group = request.group;
-    let session = session(&link, group);
+    let scope = proof_scope(&link, group);
     let guard = link.guard().clone();
     let (mut sender, mut receiver) = link.split();
-    let authorized = authorize(groups, peer, &session, request).await;
+    let authorized = authorize(groups, peer, &scope, request).await;
     let answer: RequestAnswer = authorized.clone().map(|(accepted, _)| accepted);
     queue(&mut sender, &answer)?;
     if let Ok((accepted, gate)) = authorized {

@@ -13,7 +13,7 @@ use smalti_consensus::entries::Retention;
 use smalti_consensus::ids::Generation;
 
 use super::conditions::GroupConditions;
-use super::membership::Membership;
+use super::opened::OpenGroup;
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::error::CommandError;
 use crate::groups::member::commands::{SendMode, SendOptions};
@@ -55,14 +55,14 @@ use crate::task::events::Events;
 /// }
 /// ```
 pub struct GroupAdmin {
-    pub(in crate::groups) membership: Arc<Membership>,
+    pub(in crate::groups) opened: Arc<OpenGroup>,
     may_write: bool,
 }
 
 impl GroupAdmin {
-    pub(in crate::groups) fn new(membership: Arc<Membership>) -> Self {
+    pub(in crate::groups) fn new(opened: Arc<OpenGroup>) -> Self {
         Self {
-            membership,
+            opened,
             may_write: true,
         }
     }
@@ -70,7 +70,7 @@ impl GroupAdmin {
     /// Returns another handle of the group, which is read-only unless `may_write` is set.
     pub(crate) fn share(&self, may_write: bool) -> Self {
         Self {
-            membership: self.membership.clone(),
+            opened: self.opened.clone(),
             may_write: self.may_write && may_write,
         }
     }
@@ -84,7 +84,7 @@ impl GroupAdmin {
     }
 
     fn send(&self, event: Event) -> Result<(), Error> {
-        if self.membership.inbox.send(event) {
+        if self.opened.inbox.send(event) {
             Ok(())
         } else {
             Err(OperationRefused::NotAMember.into())
@@ -94,19 +94,19 @@ impl GroupAdmin {
     /// Returns the id of the group, for admin commands and backups.
     #[must_use]
     pub fn group_id(&self) -> GroupId {
-        self.membership.group
+        self.opened.group
     }
 
     /// Returns a factory for conditions that wait for a state of the group.
     #[must_use]
     pub fn when(&self) -> GroupConditions {
-        GroupConditions::new(self.membership.status.clone())
+        GroupConditions::new(self.opened.status.clone())
     }
 
     /// Returns this node's current status in the group.
     #[must_use]
     pub fn status(&self) -> GroupStatus {
-        self.membership.status.get()
+        self.opened.status.get()
     }
 
     /// Subscribes to the group's future events.
@@ -130,7 +130,7 @@ impl GroupAdmin {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
-        Events::new(&self.membership.notices)
+        Events::new(&self.opened.notices)
     }
 
     /// Removes and returns this node's generation changes, oldest first, with the discarded states.
@@ -151,7 +151,7 @@ impl GroupAdmin {
     /// ```
     #[must_use = "the returned changes are removed from the queue"]
     pub fn take_generation_changes(&self) -> Vec<GenerationChange> {
-        self.membership.data.generation_changes.take()
+        self.opened.data.generation_changes.take()
     }
 
     /// Changes how willing this node is to lead, for example after a failed health check.
@@ -217,7 +217,7 @@ impl GroupAdmin {
         }
         let (reply, result) = oneshot::channel();
         // The sender is dropped if the group has stopped.
-        self.membership
+        self.opened
             .inbox
             .send(Event::TransferLeadership(target, reply));
         Ok(result.await.unwrap_or(Err(TransferError::Stopped))?)
@@ -332,7 +332,7 @@ impl GroupAdmin {
     /// Returns the limits on the messages of a log, or on the events of a state machine, according
     /// to this node's replica.
     pub fn retention(&self) -> Retention {
-        self.membership.events().status().retention
+        self.opened.events().status().retention
     }
 
     /// Replaces the limits on the messages of a log, or on the events of a state machine, on all
@@ -352,7 +352,7 @@ impl GroupAdmin {
     /// # Ok(()) }
     /// ```
     pub async fn set_retention(&self, retention: Retention) -> Result<(), CommandError<()>> {
-        let group = &self.membership.commands();
+        let group = &self.opened.commands();
         let outcomes = group
             .send(
                 retention.command(),
@@ -378,7 +378,7 @@ impl GroupAdmin {
 
     /// Returns the feature of the member, which an earlier join may have provided.
     pub(crate) fn feature_of<T: Feature>(&self) -> Arc<T> {
-        let feature: Arc<dyn Any + Send + Sync> = self.membership.data.feature.clone();
+        let feature: Arc<dyn Any + Send + Sync> = self.opened.data.feature.clone();
         feature
             .downcast()
             .expect("a member is shared only for the same type")
@@ -413,7 +413,7 @@ impl GroupAdmin {
     /// }
     /// ```
     pub async fn leave(&self) -> Result<(), Error> {
-        departure::leave_with(self.membership.groups.table(), &self.membership).await
+        departure::leave_with(self.opened.groups.table(), &self.opened).await
     }
 
     /// Deletes the group and its data on all nodes. This cannot be undone.
@@ -447,13 +447,8 @@ impl GroupAdmin {
             let cause = "the handle is read-only; use a writer of the collection";
             return Err(departure::deletion_denied(cause));
         }
-        let membership = &self.membership;
-        departure::delete(
-            membership.groups.context(),
-            membership,
-            membership.command_timeout,
-        )
-        .await
+        let opened = &self.opened;
+        departure::delete(opened.groups.context(), opened, opened.command_timeout).await
     }
 }
 

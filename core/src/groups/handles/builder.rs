@@ -15,7 +15,7 @@ use smalti_consensus::keys::{GroupKey, OperatorKeys, WriteKey, WriteVerifier};
 
 use super::group::Group;
 use super::machine_service::{self, MachineService, QueryHandler};
-use super::membership::Membership;
+use super::opened::OpenGroup;
 use super::registry::Groups;
 use crate::groups::GroupCredentials;
 use crate::groups::Retention;
@@ -444,9 +444,9 @@ async fn open(
     groups: Groups,
     options: JoinOptions,
     replica: LocalReplica,
-) -> Result<Arc<Membership>, Error> {
+) -> Result<Arc<OpenGroup>, Error> {
     let timeout = options.command_timeout;
-    Ok(Membership::new(
+    Ok(OpenGroup::new(
         groups,
         options.join(replica).await?,
         timeout,

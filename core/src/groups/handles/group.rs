@@ -13,7 +13,7 @@ use smalti_consensus::ids::{Index, Position, Term};
 use tracing::Instrument;
 
 use super::admin::GroupAdmin;
-use super::membership::Membership;
+use super::opened::OpenGroup;
 use crate::groups::error::{CommandError, QueryError};
 use crate::groups::member::commands::{CommandSender, SendMode, SendOptions};
 use crate::groups::member::local::LocalMember;
@@ -53,7 +53,7 @@ pub struct Group<M: StateMachine = NoOp> {
 
 impl<M: StateMachine> Clone for Group<M> {
     fn clone(&self) -> Self {
-        Self::new(self.membership.clone())
+        Self::new(self.opened.clone())
     }
 }
 
@@ -74,49 +74,49 @@ impl<M: StateMachine> fmt::Debug for Group<M> {
 }
 
 impl<M: StateMachine> Group<M> {
-    /// Creates a handle of `membership`, whose worker must run an `M`.
-    pub(in crate::groups) fn new(membership: Arc<Membership>) -> Self {
+    /// Creates a handle of `opened`, whose worker must run an `M`.
+    pub(in crate::groups) fn new(opened: Arc<OpenGroup>) -> Self {
         Self {
-            admin: GroupAdmin::new(membership),
+            admin: GroupAdmin::new(opened),
             machine: PhantomData,
         }
     }
 
     pub(crate) fn member(&self) -> &LocalMember {
-        &self.membership
+        &self.opened
     }
 
     /// Returns a guard that marks this handle and its clones as closed when it is dropped.
     pub(crate) fn closing_guard(&self) -> ClosingGuard {
-        ClosingGuard(self.membership.clone())
+        ClosingGuard(self.opened.clone())
     }
 
     /// Returns the groups of this node.
     pub(crate) fn groups(&self) -> &crate::groups::Groups {
-        &self.membership.groups
+        &self.opened.groups
     }
 
     /// Makes an in-memory member survive its handles, if this handle may vote. A collection or a
     /// log calls this once its open can no longer fail or be cancelled.
     pub(crate) fn retain_member(&self) {
-        self.membership.claim.retain();
+        self.opened.interest.retain();
     }
 
     /// Returns the group's name in logs and metrics.
     pub(crate) fn name(&self) -> &Name {
-        &self.membership.name
+        &self.opened.name
     }
 
     /// Returns the group's id, which is derived from the group key and the write verifier.
     #[must_use]
     pub fn id(&self) -> GroupId {
-        self.membership.group
+        self.opened.group
     }
 
     /// Returns this member's consensus configuration.
     #[must_use]
     pub fn config(&self) -> &Config {
-        &self.membership.settings.config
+        &self.opened.settings.config
     }
 
     /// Returns the leader that this node knows, if any. The result may be stale.
@@ -145,7 +145,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the watchable status.
     pub(crate) fn watched(&self) -> &watch::Sender<GroupStatus> {
-        &self.membership.status
+        &self.opened.status
     }
 
     /// Returns the current bonds with the other members. Two readers normally have no bond.
@@ -241,7 +241,7 @@ impl<M: StateMachine> Group<M> {
         term: Term,
         command: M::Command,
     ) -> Result<Executed<M::Output>, CommandError<M::Command>> {
-        let span = tracing::debug_span!("execute", group = %self.membership.name);
+        let span = tracing::debug_span!("execute", group = %self.opened.name);
         let commands = self.commands();
         let options = SendOptions {
             term: Some(term),
@@ -392,31 +392,28 @@ impl<M: StateMachine> Group<M> {
         consistency: Consistency,
         read: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<Queried<R>, QueryError> {
-        let timeout = self.membership.command_timeout;
+        let timeout = self.opened.command_timeout;
         let query = query::erase(read);
-        self.membership
-            .inbox
-            .query(consistency, timeout, query)
-            .await
+        self.opened.inbox.query(consistency, timeout, query).await
     }
 
     /// Waits until the group has ended on this node, after which the node may join it again.
     pub(crate) async fn ended(&self) {
-        self.membership.ended().await;
+        self.opened.ended().await;
     }
 
     /// Returns a sender of commands, which counts as a handle.
     pub(crate) fn commands(&self) -> CommandSender {
-        self.membership.commands()
+        self.opened.commands()
     }
 }
 
 /// Marks a handle as closed when it is dropped. If a background task still has a clone of the
 /// handle, opening the group again waits until that task has ended.
-pub(crate) struct ClosingGuard(Arc<Membership>);
+pub(crate) struct ClosingGuard(Arc<OpenGroup>);
 
 impl Drop for ClosingGuard {
     fn drop(&mut self) {
-        self.0.claim.close();
+        self.0.interest.close();
     }
 }

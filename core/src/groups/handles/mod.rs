@@ -5,7 +5,7 @@
 //! | `registry` | `Groups`, which starts and stops the components of a node |
 //! | `builder` | The options of a group |
 //! | `group`, `admin` | The handles of a group |
-//! | `membership` | The state that the clones of a handle share |
+//! | `opened` | The state that the clones of a handle share |
 //! | `conditions` | Futures that wait for the status |
 //! | `machine_service` | The feature of an application's state machine |
 
@@ -14,5 +14,5 @@ pub(super) mod builder;
 pub(super) mod conditions;
 pub(super) mod group;
 mod machine_service;
-mod membership;
+mod opened;
 pub(super) mod registry;

@@ -14,7 +14,7 @@ use smalti_consensus::clients::{
     CLIENTS_ALPN, ClientOpening, GatewayAccepted, GatewayRefusal, LinkNumber, MESSAGE_LEN_MAX,
     RESULT_STREAMS,
 };
-use smalti_consensus::keys::{GroupSession, SessionKind};
+use smalti_consensus::keys::{ProofProtocol, ProofScope};
 use tokio::sync::mpsc;
 
 use crate::connections::LinkError;
@@ -34,10 +34,10 @@ impl Protocol for ClientProtocol {
 /// The member's answer to a request.
 pub(in crate::groups) type RequestAnswer = Result<GatewayAccepted, GatewayRefusal>;
 
-/// Returns the session to which the proofs on `link` are bound.
-pub(in crate::groups) fn session(link: &Link<ClientProtocol>, group: GroupId) -> GroupSession {
-    GroupSession {
-        kind: SessionKind::Client,
+/// Returns the scope of the proofs on `link`.
+pub(in crate::groups) fn proof_scope(link: &Link<ClientProtocol>, group: GroupId) -> ProofScope {
+    ProofScope {
+        kind: ProofProtocol::Client,
         group,
         binding: link.guard().binding(),
     }

@@ -15,10 +15,10 @@ use smalti_consensus::keys::WriteAccess;
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
 use tokio::sync::{broadcast, mpsc};
 
+use super::interest::Interest;
 use super::options::{JoinOptions, LocalReplica};
 use super::records;
 use super::stored::GroupDescriptor;
-use super::supervision::Claim;
 use super::table::Answer;
 use super::table::MemberTable;
 use crate::groups::admin::authorization::Keyring;
@@ -48,7 +48,7 @@ use crate::watch;
 pub(in crate::groups) struct JoinedMember {
     pub(in crate::groups) member: Arc<LocalMember>,
     pub(in crate::groups) data: MemberData,
-    pub(in crate::groups) claim: Claim,
+    pub(in crate::groups) interest: Interest,
 }
 
 impl JoinOptions {
@@ -69,8 +69,8 @@ impl JoinOptions {
         self.check_adopted_storage(group, replica.preference)?;
         let name = self.name_of(group);
         let settings = Arc::new(self.settings(name.clone(), &access, &replica));
-        let mut claim = Claim::new(&self.table, group);
-        let request = claim.request(self.joiner, settings.clone(), self.join_only);
+        let mut interest = Interest::new(&self.table, group);
+        let request = interest.request(self.joiner, settings.clone(), self.join_only);
         let Answer {
             decision,
             member,
@@ -94,7 +94,7 @@ impl JoinOptions {
         Ok(JoinedMember {
             member,
             data,
-            claim,
+            interest,
         })
     }
 

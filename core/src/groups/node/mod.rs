@@ -3,7 +3,7 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `table` | The members and the stored groups, behind one lock |
-//! | `supervision` | The requests for members, and their uses |
+//! | `interest` | The requests for members, and their uses |
 //! | `options`, `join` | The options of a join, and its steps |
 //! | `stored`, `records` | The descriptors of stored groups, and their changes in the store |
 //! | `passive` | Running the stored groups that the application has not opened |
@@ -18,6 +18,7 @@ pub(super) mod client_links;
 pub(super) mod client_slots;
 pub(crate) mod credentials;
 pub(super) mod disk;
+pub(super) mod interest;
 pub(super) mod join;
 pub(super) mod limits;
 pub(super) mod options;
@@ -25,5 +26,4 @@ pub(super) mod passive;
 pub(super) mod readiness;
 pub(super) mod records;
 pub(super) mod stored;
-pub(super) mod supervision;
 pub(super) mod table;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
 
-use super::supervision::Claim;
+use super::interest::Interest;
 use super::table::MemberTable;
 use crate::discovery::cli::lasting_peers;
 use crate::groups::member::inbox::Event;
@@ -187,10 +187,10 @@ impl Readiness {
             forming.retain(|group| !existing.contains_key(group));
         }
         for group in forming {
-            let claim = Claim::new(&self.table, group);
-            let answer = claim.submit(Input::Abandon).await;
+            let interest = Interest::new(&self.table, group);
+            let answer = interest.submit(Input::Abandon).await;
             if let (Decision::Share, Some(member)) = (answer.decision, answer.member) {
-                member.inbox.send(Event::Abandon(Box::new(claim)));
+                member.inbox.send(Event::Abandon(Box::new(interest)));
             }
         }
     }

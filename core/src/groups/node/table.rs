@@ -24,7 +24,7 @@ use crate::groups::member::inbox::Event;
 use crate::groups::member::local::LocalMember;
 use crate::groups::status::GroupStatus;
 use crate::groups::supervisor::{
-    ClaimId, CopyState, Decision, Ending, Input, MemberSupervisor, Output,
+    CopyState, Decision, Ending, Input, InterestId, MemberSupervisor, Output,
 };
 use crate::runtime::oneshot;
 use crate::store::events::reader::EventStore;
@@ -49,8 +49,8 @@ pub(super) struct TableState {
     pub(super) entries: BTreeMap<GroupId, MemberEntry>,
     pub(super) stored: StoredGroups,
     /// The requests that wait for the supervisor's answer.
-    pub(super) waiting: BTreeMap<ClaimId, oneshot::Sender<Answer>>,
-    pub(super) last_claim: u64,
+    pub(super) waiting: BTreeMap<InterestId, oneshot::Sender<Answer>>,
+    pub(super) last_interest: u64,
 }
 
 /// The entry of a member, whose phase is in the [`MemberSupervisor`]. The entry of a failed member
@@ -149,7 +149,7 @@ impl MemberTable {
             entries: BTreeMap::new(),
             stored: StoredGroups::new(descriptors),
             waiting: BTreeMap::new(),
-            last_claim: 0,
+            last_interest: 0,
         };
         Self(Arc::new(TableShared {
             context: Arc::new(context),
@@ -338,7 +338,7 @@ impl MemberTable {
                         member: entry.map(|it| it.member.clone()),
                         data: entry.and_then(|it| it.data.clone()),
                     };
-                    // Sending fails only if the claim is about to be dropped.
+                    // Sending fails only if the interest is about to be dropped.
                     let _ = state.waiting.remove(&id).map(|reply| reply.send(answer));
                     continue;
                 }

@@ -9,9 +9,9 @@ use crate::groups::Stopped;
 use crate::groups::member::context::GroupsContext;
 use crate::groups::member::inbox::{Event, LeaveRequest};
 use crate::groups::member::local::LocalMember;
+use crate::groups::node::interest::Interest;
 use crate::groups::node::records;
 use crate::groups::node::stored::DormantGroup;
-use crate::groups::node::supervision::Claim;
 use crate::groups::node::table::{Answer, MemberTable};
 use crate::groups::supervisor::{Decision, Input};
 use crate::runtime::oneshot;
@@ -27,10 +27,10 @@ pub(in crate::groups) async fn leave(table: &MemberTable, group: GroupId) -> Res
             // The table owns the sender, so the call cannot fail.
             let _ = changed.changed().await;
         }
-        let claim = Claim::new(table, group);
+        let interest = Interest::new(table, group);
         let Answer {
             decision, member, ..
-        } = claim.submit(Input::Leave).await;
+        } = interest.submit(Input::Leave).await;
         match (decision, member) {
             (Decision::Share, Some(member)) => return leave_with(table, &member).await,
             (Decision::Refuse(_), _) => return Err(context(CANNOT_LEAVE, Stopped::ShutDown)),
@@ -68,8 +68,8 @@ pub(in crate::groups) async fn forget(table: &MemberTable, group: GroupId) -> Re
 
 async fn forget_in_turn(table: &MemberTable, group: GroupId) -> Result<(), Error> {
     let name = table.name_of(group);
-    let claim = Claim::new(table, group);
-    match claim.submit(Input::Forget).await.decision {
+    let interest = Interest::new(table, group);
+    match interest.submit(Input::Forget).await.decision {
         Decision::Erase => {}
         Decision::Refuse(refusal) => {
             return Err(refusal.into_error(format_args!("failed to forget '{name}'")));
@@ -91,7 +91,7 @@ pub(in crate::groups) async fn leave_with(
     member: &LocalMember,
 ) -> Result<(), Error> {
     let (sender, refusal) = oneshot::channel();
-    let pending = Claim::new(table, member.group);
+    let pending = Interest::new(table, member.group);
     pending.close();
     // A worker that ends drops the sender.
     member.inbox.send(Event::Leave(LeaveRequest {

@@ -39,7 +39,7 @@ use super::admin::operation::OperationRefused;
 
 /// Identifies a request, and later the handle that it has opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClaimId(pub(super) u64);
+pub(super) struct InterestId(pub(super) u64);
 
 /// The party on whose behalf a node joins a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) enum Joiner {
 /// A request for a member.
 #[derive(Clone, Debug)]
 pub(super) struct MemberRequest {
-    pub(super) id: ClaimId,
+    pub(super) id: InterestId,
     pub(super) joiner: Joiner,
     pub(super) settings: Arc<MemberSettings>,
     pub(super) join_only: bool,
@@ -64,12 +64,12 @@ pub(super) struct MemberRequest {
 #[derive(Clone, Debug)]
 enum QueuedRequest {
     Member(MemberRequest),
-    Leave(ClaimId),
-    Forget(ClaimId),
+    Leave(InterestId),
+    Forget(InterestId),
 }
 
 impl QueuedRequest {
-    const fn id(&self) -> ClaimId {
+    const fn id(&self) -> InterestId {
         match self {
             Self::Member(MemberRequest { id, .. }) | Self::Leave(id) | Self::Forget(id) => *id,
         }
@@ -92,20 +92,20 @@ pub(super) enum CopyState {
 pub(super) enum Input {
     Request(MemberRequest),
     /// Requests the running member, in order to leave the group. Further requests for a member wait
-    /// for the release of the claim.
-    Leave(ClaimId),
+    /// for the release of the interest.
+    Leave(InterestId),
     /// Requests the permission to erase the node's copy.
-    Forget(ClaimId),
-    /// The claim has opened a collection or a log. If the claim may vote, an in-memory member no
+    Forget(InterestId),
+    /// The interest has opened a collection or a log. If the interest may vote, an in-memory member no
     /// longer ends with its last handle.
-    Retain(ClaimId),
-    /// The claim is about to be released, or may end the member. Requests wait for its release.
-    Closing(ClaimId),
+    Retain(InterestId),
+    /// The interest is about to be released, or may end the member. Requests wait for its release.
+    Closing(InterestId),
     /// The request was cancelled or has failed, or its handle was dropped.
-    Released(ClaimId),
+    Released(InterestId),
     /// Requests the member if it has neither a handle nor data, in order to end it. Further
-    /// requests for a member wait for the release of the claim.
-    Abandon(ClaimId),
+    /// requests for a member wait for the release of the interest.
+    Abandon(InterestId),
     /// The member of the last [`Decision::Start`] is running.
     Started,
     /// The member's current status.
@@ -147,7 +147,7 @@ pub(super) enum Decision {
     Share,
     /// The request to leave, abandon or forget has found no member that it would affect.
     Absent,
-    /// The requester erases the node's copy. No member starts until the claim is released.
+    /// The requester erases the node's copy. No member starts until the interest is released.
     Erase,
     Refuse(Refusal),
 }
@@ -178,7 +178,7 @@ pub(super) enum Refusal {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Output {
-    Answer(ClaimId, Decision),
+    Answer(InterestId, Decision),
     SetUsage(Usage),
     SetPreference(LeadershipPreference),
     /// Stop the member gracefully.
@@ -195,14 +195,14 @@ pub(super) enum Output {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    Starting(ClaimId),
+    Starting(InterestId),
     Running,
     Stopping,
     Failed,
 }
 
 #[derive(Clone, Debug)]
-struct Member {
+struct SupervisedMember {
     phase: Phase,
     settings: Arc<MemberSettings>,
     /// `None` until a writer or a host has used the member.
@@ -214,13 +214,13 @@ struct Member {
     copy: CopyState,
     /// Whether the member has ended with [`Ending::Refused`].
     is_refused: bool,
-    handles: BTreeMap<ClaimId, MemberRequest>,
-    closing: BTreeSet<ClaimId>,
+    handles: BTreeMap<InterestId, MemberRequest>,
+    closing: BTreeSet<InterestId>,
     /// The usage that the member knows of.
     announced: Usage,
 }
 
-impl Member {
+impl SupervisedMember {
     fn usage(&self) -> Usage {
         // A reader does not create a group through the vote of a writer or a host.
         let creates =
@@ -309,10 +309,10 @@ impl Host {
 /// The members of a node, and the requests that wait for them. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemberSupervisor {
-    members: BTreeMap<GroupId, Member>,
+    members: BTreeMap<GroupId, SupervisedMember>,
     waiting: BTreeMap<GroupId, VecDeque<QueuedRequest>>,
-    /// The groups whose copy is being erased, each with the claim that erases it.
-    erasing: BTreeMap<GroupId, ClaimId>,
+    /// The groups whose copy is being erased, each with the interest that erases it.
+    erasing: BTreeMap<GroupId, InterestId>,
     hosts: Vec<Host>,
     /// The hosted groups that the node has left, each with its generation at that time.
     left: BTreeMap<GroupId, Generation>,
@@ -413,7 +413,9 @@ impl MemberSupervisor {
 
     /// Returns whether the application has a handle of the group's member.
     pub(super) fn is_open(&self, group: &GroupId) -> bool {
-        self.members.get(group).is_some_and(Member::is_open)
+        self.members
+            .get(group)
+            .is_some_and(SupervisedMember::is_open)
     }
 
     pub(super) fn is_hosted(&self, group: &GroupId) -> bool {
@@ -457,12 +459,12 @@ impl MemberSupervisor {
         self.waiting.entry(group).or_default().push_back(request);
     }
 
-    fn answer(&mut self, group: GroupId, id: ClaimId, decision: Decision) {
+    fn answer(&mut self, group: GroupId, id: InterestId, decision: Decision) {
         let answer = Output::Answer(id, decision);
         self.outputs.push_back((group, answer));
     }
 
-    fn release(&mut self, group: GroupId, id: ClaimId) {
+    fn release(&mut self, group: GroupId, id: InterestId) {
         if let Some(waiting) = self.waiting.get_mut(&group) {
             waiting.retain(|request| request.id() != id);
         }
@@ -499,7 +501,7 @@ impl MemberSupervisor {
     /// Stops the member if nothing needs it, and answers the requests that can be answered.
     fn reconcile(&mut self, group: GroupId) {
         // The group still counts this node as a voter, and nothing would report the failure.
-        let is_abandoned = |it: &Member| it.is_refused && it.usage().is_standby;
+        let is_abandoned = |it: &SupervisedMember| it.is_refused && it.usage().is_standby;
         if self.members.get(&group).is_some_and(is_abandoned) {
             self.outputs.push_back((group, Output::ClearFailure));
             self.end(group, Ending::Stopped);
@@ -546,7 +548,7 @@ impl MemberSupervisor {
         }
     }
 
-    fn decide_leave(&mut self, group: GroupId, id: ClaimId) -> Option<Decision> {
+    fn decide_leave(&mut self, group: GroupId, id: InterestId) -> Option<Decision> {
         let Some(member) = self.members.get_mut(&group) else {
             return Some(Decision::Absent);
         };
@@ -560,7 +562,7 @@ impl MemberSupervisor {
         }
     }
 
-    fn decide_forget(&mut self, group: GroupId, id: ClaimId) -> Option<Decision> {
+    fn decide_forget(&mut self, group: GroupId, id: InterestId) -> Option<Decision> {
         match self.members.get_mut(&group) {
             None => {}
             Some(member) if member.phase == Phase::Failed => {
@@ -594,7 +596,10 @@ impl MemberSupervisor {
 
     fn decide_member(&mut self, group: GroupId, request: &MemberRequest) -> Option<Decision> {
         let wanted = &*request.settings;
-        let is_stored = self.members.get(&group).is_some_and(Member::is_stored);
+        let is_stored = self
+            .members
+            .get(&group)
+            .is_some_and(SupervisedMember::is_stored);
         if is_stored && wanted.config.storage == Storage::InMemory {
             return Some(Decision::Refuse(Refusal::Stored));
         }
@@ -661,7 +666,7 @@ impl MemberSupervisor {
         preference: Option<LeadershipPreference>,
     ) -> Decision {
         let handle = (request.joiner == Joiner::Application).then(|| (request.id, request.clone()));
-        let mut member = Member {
+        let mut member = SupervisedMember {
             phase: Phase::Starting(request.id),
             settings: request.settings.clone(),
             preference,

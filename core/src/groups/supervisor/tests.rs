@@ -60,11 +60,11 @@ enum Progress {
     /// The host is declared, and has not requested a member yet.
     Declared,
     Waiting,
-    /// The operation holds a claim on the current member.
+    /// The operation holds an interest in the current member.
     Holding,
     /// Like `Holding`, and the open of a collection has succeeded.
     Opened,
-    /// The operation holds a claim on a member that has ended.
+    /// The operation holds an interest in a member that has ended.
     Stale,
     Done,
 }
@@ -116,7 +116,7 @@ fn settings(operation: Op, config: &Config) -> MemberSettings {
 
 fn request(id: u64, joiner: Joiner, settings: MemberSettings) -> Input {
     Input::Request(MemberRequest {
-        id: ClaimId(id),
+        id: InterestId(id),
         joiner,
         settings: Arc::new(settings),
         join_only: false,
@@ -284,7 +284,7 @@ impl Node {
     fn request(&mut self, index: usize, joiner: Joiner, config: &Config) {
         self.operations[index].1 = Progress::Waiting;
         let request = MemberRequest {
-            id: ClaimId(index as u64),
+            id: InterestId(index as u64),
             joiner,
             settings: Arc::new(settings(self.operations[index].0, config)),
             join_only: joiner != Joiner::Application,
@@ -295,7 +295,7 @@ impl Node {
     /// Takes the next step of an operation. Returns `false` if none is possible.
     fn step(&mut self, index: usize, config: &Config) -> bool {
         let (operation, progress) = self.operations[index];
-        let id = ClaimId(index as u64);
+        let id = InterestId(index as u64);
         let is_running = self
             .process
             .is_some_and(|it| it.is_started && it.ending.is_none());
@@ -371,7 +371,7 @@ impl Node {
         };
         process.has_writes |= operation == Op::Writer;
         self.operations[index].1 = Progress::Opened;
-        self.input(Input::Retain(ClaimId(index as u64)), config);
+        self.input(Input::Retain(InterestId(index as u64)), config);
         true
     }
 
@@ -557,7 +557,7 @@ fn a_host_joins_a_group_that_it_has_left_only_in_another_generation() {
     let settings = Arc::new(settings(Op::Host, &Config::default()));
     supervisor.host(String::new(), settings.clone()).unwrap();
     let request = MemberRequest {
-        id: ClaimId(0),
+        id: InterestId(0),
         joiner: Joiner::Host,
         settings,
         join_only: true,
@@ -623,7 +623,7 @@ fn a_refused_member_is_a_failure_only_while_it_is_used() {
     ] {
         let mut supervisor = MemberSupervisor::default();
         let request = Input::Request(MemberRequest {
-            id: ClaimId(0),
+            id: InterestId(0),
             joiner,
             settings: Arc::new(settings(Op::Writer, &config)),
             join_only: false,
@@ -636,7 +636,7 @@ fn a_refused_member_is_a_failure_only_while_it_is_used() {
         for input in [request, Input::Started, Input::Ended(ending)] {
             assert!(!clears(input));
         }
-        assert_eq!(clears(Input::Released(ClaimId(0))), is_resumed);
+        assert_eq!(clears(Input::Released(InterestId(0))), is_resumed);
     }
 }
 
@@ -667,7 +667,7 @@ fn a_request_that_does_not_fit_the_stored_data_has_no_effect() {
             supervisor.handle(GROUP, Input::Status(copy));
             let mut expected = Output::Restart;
             if copy == CopyState::Available {
-                expected = Output::Answer(ClaimId(1), Decision::Refuse(refusal.clone()));
+                expected = Output::Answer(InterestId(1), Decision::Refuse(refusal.clone()));
             }
             supervisor.handle(GROUP, Input::Started);
             let outputs = Vec::from_iter(std::iter::from_fn(|| supervisor.poll_output()));
@@ -694,7 +694,7 @@ fn another_requirement_of_tickets_restarts_no_member_with_data() {
         supervisor.handle(GROUP, request(1, Joiner::Application, guarded));
         let refusal = Refusal::Incompatible(Difference::Tickets { ours: true });
         let expected = match mutant {
-            None => Output::Answer(ClaimId(1), Decision::Refuse(refusal)),
+            None => Output::Answer(InterestId(1), Decision::Refuse(refusal)),
             Some(_) => Output::Restart,
         };
         assert_eq!(supervisor.poll_output(), Some((GROUP, expected)));

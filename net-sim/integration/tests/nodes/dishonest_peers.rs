@@ -27,7 +27,7 @@ use smalti_consensus::clients::{
 use smalti_consensus::event_log::{EventPosition, EventStart};
 use smalti_consensus::events::EventReply;
 use smalti_consensus::keys::{
-    GroupSession, MemberProof, OperatorKeys, OperatorProof, SessionKind, WriteAccess,
+    MemberProof, OperatorKeys, OperatorProof, ProofProtocol, ProofScope, WriteAccess,
 };
 use smalti_core::admin::{ConsumerGroupChange, Operation};
 use smalti_core::collections::Set;
@@ -67,15 +67,17 @@ enum Step {
     DialerHello,
     AcceptorHello,
     BondOffer,
-    Request(SessionKind),
-    Answer(SessionKind),
+    Request(ProofProtocol),
+    Answer(ProofProtocol),
 }
 
 impl Step {
     const fn protocol(self) -> Alpn {
         match self {
             Self::BondOffer => GROUPS_ALPN,
-            Self::Request(SessionKind::Client) | Self::Answer(SessionKind::Client) => CLIENTS_ALPN,
+            Self::Request(ProofProtocol::Client) | Self::Answer(ProofProtocol::Client) => {
+                CLIENTS_ALPN
+            }
             _ => ADMIN_ALPN,
         }
     }
@@ -120,7 +122,7 @@ async fn server(network: Network, step: Step, guest: PeerEntry, answers: Answers
     loop {
         let filter = KeyFilter::Exact(APPLICATION_KEY.as_bytes().to_vec().into());
         let is_accepted = match step {
-            Step::Answer(SessionKind::Admin) => {
+            Step::Answer(ProofProtocol::Admin) => {
                 network.admin().verify_member(id, group).await.is_ok()
             }
             _ if step.protocol() == ADMIN_ALPN => {
@@ -185,15 +187,15 @@ fn honest(step: Step, binding: ChannelBinding) -> Bytes {
             request(kind, binding, &keys)
         }
         Step::Answer(kind) => {
-            let session = GroupSession {
+            let scope = ProofScope {
                 kind,
                 group,
                 binding,
             };
-            let proof = MemberProof::new(&session, &GROUP_KEY, &access);
+            let proof = MemberProof::new(&scope, &GROUP_KEY, &access);
             match kind {
-                SessionKind::Admin => encoded(&(ADMIN_ANSWER, Ok::<_, ()>((Some(proof), false)))),
-                SessionKind::Client => encoded(&Ok::<_, GatewayRefusal>(GatewayAccepted {
+                ProofProtocol::Admin => encoded(&(ADMIN_ANSWER, Ok::<_, ()>((Some(proof), false)))),
+                ProofProtocol::Client => encoded(&Ok::<_, GatewayRefusal>(GatewayAccepted {
                     proof,
                     may_write: true,
                     is_durable: false,
@@ -204,10 +206,10 @@ fn honest(step: Step, binding: ChannelBinding) -> Bytes {
     }
 }
 
-fn request(kind: SessionKind, binding: ChannelBinding, keys: &OperatorKeys) -> Bytes {
+fn request(kind: ProofProtocol, binding: ChannelBinding, keys: &OperatorKeys) -> Bytes {
     let group = group_id();
     let proof = OperatorProof::new(
-        &GroupSession {
+        &ProofScope {
             kind,
             group,
             binding,
@@ -215,8 +217,8 @@ fn request(kind: SessionKind, binding: ChannelBinding, keys: &OperatorKeys) -> B
         keys,
     );
     match kind {
-        SessionKind::Admin => encoded(&(ADMIN_REQUEST, group, COMMAND_BACKUP, proof)),
-        SessionKind::Client => encoded(&ClientOpening::Request(
+        ProofProtocol::Admin => encoded(&(ADMIN_REQUEST, group, COMMAND_BACKUP, proof)),
+        ProofProtocol::Client => encoded(&ClientOpening::Request(
             LinkNumber(0),
             Box::new(ClientRequest {
                 group,
@@ -381,15 +383,17 @@ impl Guest {
                 let without_keys = || request(kind, it.binding, &OperatorKeys::default());
                 let answer = exchange(connection, &message.unwrap_or_else(without_keys)).await?;
                 let accepted = match kind {
-                    SessionKind::Admin => encoded(&(ADMIN_ANSWER, Ok::<(), ()>(()))),
-                    SessionKind::Client => encoded(&Ok::<(), ()>(())),
+                    ProofProtocol::Admin => encoded(&(ADMIN_ANSWER, Ok::<(), ()>(()))),
+                    ProofProtocol::Client => encoded(&Ok::<(), ()>(())),
                 };
                 Ok(answer.starts_with(&accepted))
             }
             Step::Answer(kind) => {
                 let without_answer = || match kind {
-                    SessionKind::Admin => encoded(&(ADMIN_END, Ok::<(), ()>(()))),
-                    SessionKind::Client => encoded(&EventReply::Started(EventPosition::default())),
+                    ProofProtocol::Admin => encoded(&(ADMIN_END, Ok::<(), ()>(()))),
+                    ProofProtocol::Client => {
+                        encoded(&EventReply::Started(EventPosition::default()))
+                    }
                 };
                 self.answers.borrow_mut().clear();
                 let message = message.unwrap_or_else(without_answer);
@@ -496,22 +500,22 @@ fn offer_of_a_bond() {
 
 #[test]
 fn request_of_a_client() {
-    assert_only_valid_proofs_pass(Step::Request(SessionKind::Client));
+    assert_only_valid_proofs_pass(Step::Request(ProofProtocol::Client));
 }
 
 #[test]
 fn answer_to_a_client() {
-    assert_only_valid_proofs_pass(Step::Answer(SessionKind::Client));
+    assert_only_valid_proofs_pass(Step::Answer(ProofProtocol::Client));
 }
 
 #[test]
 fn request_of_an_operator() {
-    assert_only_valid_proofs_pass(Step::Request(SessionKind::Admin));
+    assert_only_valid_proofs_pass(Step::Request(ProofProtocol::Admin));
 }
 
 #[test]
 fn answer_to_an_operator() {
-    assert_only_valid_proofs_pass(Step::Answer(SessionKind::Admin));
+    assert_only_valid_proofs_pass(Step::Answer(ProofProtocol::Admin));
 }
 
 /// Offers a stream for the first link of a client until the client retains one, and then answers

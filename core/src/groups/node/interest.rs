@@ -8,27 +8,29 @@ use smalti_base::id::GroupId;
 use super::table::Answer;
 use super::table::MemberTable;
 use crate::groups::admin::operation::OperationRefused;
-use crate::groups::supervisor::{ClaimId, Input, Joiner, MemberRequest, MemberSettings, Refusal};
+use crate::groups::supervisor::{
+    Input, InterestId, Joiner, MemberRequest, MemberSettings, Refusal,
+};
 use crate::runtime::oneshot;
 
-/// A request for a member, or a use of it, which ends when this value is dropped.
-pub(in crate::groups) struct Claim {
+/// An interest in a member: a request for it, or a use of it. It ends when it is dropped.
+pub(in crate::groups) struct Interest {
     table: MemberTable,
     group: GroupId,
-    id: ClaimId,
+    id: InterestId,
     /// A validator may own a handle, whose drop takes the supervisor's lock. The supervisor must
     /// therefore never have the last reference to any settings.
     settings: Option<Arc<MemberSettings>>,
 }
 
-impl Claim {
+impl Interest {
     pub(in crate::groups) fn new(table: &MemberTable, group: GroupId) -> Self {
         let mut state = table.lock();
-        state.last_claim += 1;
+        state.last_interest += 1;
         Self {
             table: table.clone(),
             group,
-            id: ClaimId(state.last_claim),
+            id: InterestId(state.last_interest),
             settings: None,
         }
     }
@@ -49,12 +51,15 @@ impl Claim {
         self.submit(|_| Input::Request(request)).await
     }
 
-    /// Submits the input that `request` creates from the claim's id, and waits for the answer.
-    pub(in crate::groups) async fn submit(&self, request: impl FnOnce(ClaimId) -> Input) -> Answer {
+    /// Submits the input that `request` creates from the interest's id, and waits for the answer.
+    pub(in crate::groups) async fn submit(
+        &self,
+        request: impl FnOnce(InterestId) -> Input,
+    ) -> Answer {
         let (reply, answer) = oneshot::channel();
         self.table.lock().waiting.insert(self.id, reply);
         self.table.supervise(self.group, request(self.id));
-        answer.await.expect("only the claim removes its sender")
+        answer.await.expect("only the interest removes its sender")
     }
 
     /// See [`Input::Retain`].
@@ -62,13 +67,13 @@ impl Claim {
         self.table.supervise(self.group, Input::Retain(self.id));
     }
 
-    /// Makes further requests wait until this claim has ended.
+    /// Makes further requests wait until this interest has ended.
     pub(in crate::groups) fn close(&self) {
         self.table.supervise(self.group, Input::Closing(self.id));
     }
 }
 
-impl Drop for Claim {
+impl Drop for Interest {
     fn drop(&mut self) {
         self.table.supervise(self.group, Input::Released(self.id));
         self.table.lock().waiting.remove(&self.id);

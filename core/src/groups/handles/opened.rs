@@ -9,24 +9,24 @@ use super::registry::Groups;
 use crate::groups::member::commands::{CommandQueue, CommandSender};
 use crate::groups::member::feature::MemberData;
 use crate::groups::member::local::LocalMember;
+use crate::groups::node::interest::Interest;
 use crate::groups::node::join::JoinedMember;
-use crate::groups::node::supervision::Claim;
 use crate::task::HandleGuard;
 
 /// One opening of a group by the application, which the clones of its handle share.
 ///
 /// When the last one is dropped, the node leaves the group, unless the group is durable, hosted or
-/// [retained](Claim::retain).
-pub(in crate::groups) struct Membership {
+/// [retained](Interest::retain).
+pub(in crate::groups) struct OpenGroup {
     pub(super) groups: Groups,
     member: Arc<LocalMember>,
     pub(super) data: MemberData,
-    pub(super) claim: Claim,
+    pub(super) interest: Interest,
     pub(super) command_timeout: Duration,
     _handle: HandleGuard,
 }
 
-impl Membership {
+impl OpenGroup {
     pub(super) fn new(
         groups: Groups,
         joined: JoinedMember,
@@ -37,7 +37,7 @@ impl Membership {
             groups,
             member: joined.member,
             data: joined.data,
-            claim: joined.claim,
+            interest: joined.interest,
             command_timeout,
         })
     }
@@ -51,7 +51,7 @@ impl Membership {
     }
 }
 
-impl Deref for Membership {
+impl Deref for OpenGroup {
     type Target = LocalMember;
 
     fn deref(&self) -> &LocalMember {
@@ -59,7 +59,7 @@ impl Deref for Membership {
     }
 }
 
-impl AsRef<CommandQueue> for Membership {
+impl AsRef<CommandQueue> for OpenGroup {
     fn as_ref(&self) -> &CommandQueue {
         &self.inbox.queue
     }

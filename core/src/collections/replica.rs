@@ -28,15 +28,15 @@ use crate::groups::{CommandCodec, push_output, push_refusal};
 /// small per element.
 const LONG_COMMAND: usize = 64 << 10;
 
-/// The state that a member shares with the handles on its node.
-pub(super) struct MemberShared {
+/// The state that a replica shares with the handles on its node.
+pub(super) struct ReplicaShared {
     /// The contents that reads see.
     pub(super) snapshot: SharedSnapshot,
     /// The error for a key that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<DecodeError>,
 }
 
-impl MemberShared {
+impl ReplicaShared {
     /// Creates the shared state for an empty state machine.
     pub(super) fn new(machine: CollectionMachine) -> Self {
         Self {
@@ -46,22 +46,22 @@ impl MemberShared {
     }
 }
 
-/// A member of a collection's group.
-pub(super) struct CollectionMember {
+/// The replica of a collection on one member.
+pub(super) struct CollectionReplica {
     /// The identifier of the collection's kind.
     kind: &'static str,
     /// The state machine, which is held here from the first applied command until the new contents
     /// are published. At other times it is in the shared snapshot. Only the member locks this
     /// mutex.
     machine: Mutex<Option<Box<CollectionMachine>>>,
-    shared: Arc<MemberShared>,
+    shared: Arc<ReplicaShared>,
     // Copies that the worker reads in every turn, without a lock.
     undecodable_values: u64,
     highest_required_version: u32,
 }
 
-impl CollectionMember {
-    pub(super) fn new(kind: &'static str, shared: Arc<MemberShared>) -> Self {
+impl CollectionReplica {
+    pub(super) fn new(kind: &'static str, shared: Arc<ReplicaShared>) -> Self {
         Self {
             kind,
             machine: Mutex::new(None),
@@ -113,7 +113,7 @@ impl CollectionMember {
     }
 }
 
-impl Drop for CollectionMember {
+impl Drop for CollectionReplica {
     fn drop(&mut self) {
         // If the state machine is still here, the member failed before it could publish.
         let machine = self.lock().take();
@@ -123,7 +123,7 @@ impl Drop for CollectionMember {
     }
 }
 
-impl ReplicatedState for CollectionMember {
+impl ReplicatedState for CollectionReplica {
     /// Returns a signature that omits the element types, so that nodes join the same group
     /// regardless of their types. Different value types are allowed within a group. Different key
     /// types are not, but a node must join the group to detect that conflict.
