@@ -22,7 +22,7 @@ use tokio_util::sync::DropGuard;
 
 use super::access::decode_parts;
 use super::search::MemberSearch;
-use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest};
+use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest, ServingGateway};
 use crate::groups::member::commands::CommandQueue;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::{
@@ -137,7 +137,7 @@ impl ClientOptions {
             let decided = tasks.timeout(self.timeout, "first gateway", decided).await;
             let decided = decided.unwrap_or_else(|| Ok(state.borrow().clone()));
             let decided = decided.map_err(|_| shutting_down())?;
-            let Some((_, status)) = decided.gateway else {
+            let Some(ServingGateway { status, .. }) = decided.gateway else {
                 let kind = if is_refused(&decided) {
                     ErrorKind::PermissionDenied
                 } else {
@@ -241,14 +241,17 @@ impl<M: StateMachine> GroupBuilder<M> {
 }
 
 /// Cancels a read unless it has been answered.
-struct ReadGuard(Gateway, Option<u64>);
+struct ReadGuard {
+    gateway: Gateway,
+    unanswered: Option<u64>,
+}
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
-        // Sending fails only if the client has stopped.
-        let _ = self
-            .1
-            .map(|id| self.0.0.reads.send(ReadRequest::Cancel(id)));
+        if let Some(id) = self.unanswered {
+            // Sending fails only if the client has stopped.
+            let _ = self.gateway.0.reads.send(ReadRequest::Cancel(id));
+        }
     }
 }
 
@@ -316,13 +319,13 @@ impl Gateway {
     /// Returns the member that serves this client, or `None` during a failover.
     #[must_use]
     pub fn peer(&self) -> Option<PeerId> {
-        Some(self.0.state.borrow().gateway?.0)
+        Some(self.0.state.borrow().gateway?.peer)
     }
 
     /// Returns the leader according to the gateway, or `None` if the gateway cannot reach one.
     #[must_use]
     pub fn leader(&self) -> Option<PeerId> {
-        Some(self.0.state.borrow().gateway?.1.leader?.0.peer)
+        Some(self.0.state.borrow().gateway?.status.leader?.0.peer)
     }
 
     /// Returns whether the gateway requires tickets. If it does, the client should
@@ -404,12 +407,15 @@ impl Gateway {
             .0
             .reads
             .send(ReadRequest::Start(id, kind, query, reply));
-        let guard = ReadGuard(self.clone(), Some(id));
+        let guard = ReadGuard {
+            gateway: self.clone(),
+            unanswered: Some(id),
+        };
         async move {
             let mut guard = guard;
             let answer = answer.await;
-            guard.1 = None;
-            answer.unwrap_or_else(|_| Err(QueryError::Stopped(guard.0.0.queue.stop_reason())))
+            guard.unanswered = None;
+            answer.unwrap_or_else(|_| Err(QueryError::Stopped(guard.gateway.0.queue.stop_reason())))
         }
     }
 }

@@ -14,9 +14,9 @@ use smalti_consensus::keys::{OperatorKeys, OperatorProof};
 use crate::connections::link::{LinkReceiver, LinkSender};
 use crate::connections::{LinkError, PeerWatch};
 use crate::groups::credentials;
-use crate::groups::node::client_links::ClientProtocol;
-use crate::groups::node::client_links::{ExpectedStreams, GatewayOpened};
-use crate::groups::node::client_links::{RequestAnswer, proof_scope, queue, receive};
+use crate::groups::node::client_links::{
+    ClientProtocol, ExpectedStreams, GatewayOpened, RequestAnswer, proof_scope, queue, receive,
+};
 use crate::groups::{Difference, GroupBuilder, GroupCredentials, Groups, NoOp};
 use crate::tickets::Gate;
 

@@ -63,11 +63,17 @@ pub(super) enum ReadRequest {
     Release,
 }
 
+/// The gateway that serves a client.
+#[derive(Clone, Copy)]
+pub(super) struct ServingGateway {
+    pub(super) peer: PeerId,
+    pub(super) status: GatewayStatus,
+}
+
 /// The state of a client that its handles can see.
 #[derive(Clone, Default)]
 pub(super) struct ClientState {
-    /// The gateway and its status, while one serves the client.
-    pub(super) gateway: Option<(PeerId, GatewayStatus)>,
+    pub(super) gateway: Option<ServingGateway>,
     pub(super) requires_tickets: bool,
     /// Whether the latest gateway has reported in-memory storage.
     pub(super) is_in_memory: bool,
@@ -93,7 +99,7 @@ impl ClientState {
         }));
         match (self.gateway, failures.is_empty()) {
             (_, false) => failures.join("; "),
-            (Some((peer, _)), true) => format!("peer {} has not answered", peer.short()),
+            (Some(it), true) => format!("peer {} has not answered", it.peer.short()),
             (None, true) => format!(
                 "no member was found; {}",
                 ClientTarget::explain_no_member(groups)
@@ -417,7 +423,11 @@ impl ClientWorker {
                 .status
                 .send_modify(|it| it.generation = Some(status.generation));
         }
-        let gateway = self.search.gateway().map(|link| link.peer).zip(status);
+        let gateway = self.search.gateway().zip(status);
+        let gateway = gateway.map(|(link, status)| ServingGateway {
+            peer: link.peer,
+            status,
+        });
         self.state.send_modify(|state| state.gateway = gateway);
     }
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use smalti_base::id::GroupId;
 use smalti_base::mutant;
 use smalti_collections::log::split_key;
-use smalti_consensus::clients::OFFLINE_TIMEOUT;
-use smalti_consensus::clients::{FRAGMENT_LEN, GatewayRefusal, IDLE_INTERVAL, KeyFilter};
+use smalti_consensus::clients::{
+    FRAGMENT_LEN, GatewayRefusal, IDLE_INTERVAL, KeyFilter, OFFLINE_TIMEOUT,
+};
 use smalti_consensus::event_log::{EventBatch, EventPosition, EventStart, EventStatus};
 use smalti_consensus::events::{EventReply, FilteredEvents, ScanReports, SelectedEvent};
 use smalti_consensus::ids::Index;
@@ -14,8 +15,7 @@ use smalti_consensus::ids::Index;
 use crate::connections::LinkError;
 use crate::connections::link::LinkSender;
 use crate::groups::Groups;
-use crate::groups::node::client_links::ClientProtocol;
-use crate::groups::node::client_links::queue;
+use crate::groups::node::client_links::{ClientProtocol, queue};
 use crate::groups::operations::backups::catch_up;
 use crate::runtime::coop::yield_now;
 use crate::store::events::reader::{EventRead, EventStore, StoreView};

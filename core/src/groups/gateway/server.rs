@@ -17,9 +17,8 @@ use super::stream::{AcceptedClient, GatewayStream, GatewayStreams, StreamHalves,
 use crate::connections::link::{Link, Protocol};
 use crate::connections::{LinkError, Listener, Permit};
 use crate::groups::credentials;
-use crate::groups::node::client_links::ClientProtocol;
 use crate::groups::node::client_links::{
-    GatewayOpened, RequestAnswer, proof_scope, queue, receive_within,
+    ClientProtocol, GatewayOpened, RequestAnswer, proof_scope, queue, receive_within,
 };
 use crate::groups::{Groups, Keyring, Stopped};
 use crate::tickets::{Gate, while_admitted};

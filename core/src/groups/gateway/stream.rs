@@ -26,8 +26,7 @@ use crate::connections::link::{Link, LinkReceiver, LinkSender};
 use crate::connections::{ConnectionGuard, LinkError};
 use crate::groups::member::inbox::{ClientEvent, Event, MemberInbox};
 use crate::groups::member::service::ReadOutput;
-use crate::groups::node::client_links::ClientProtocol;
-use crate::groups::node::client_links::{queue, receive};
+use crate::groups::node::client_links::{ClientProtocol, queue, receive};
 use crate::groups::{
     ClientService, ClientWatches, CommandRefusal, Groups, QueryError, ReadAnswer, ReadContext,
     ServiceError, WatchEvent,

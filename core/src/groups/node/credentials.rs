@@ -16,7 +16,7 @@ const TICKET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the keys that this node must prove, and the gate that validates the peer's tickets.
 /// If `credentials` lack keys or validators and this node has joined the group, the keys or the
-/// gate of that membership are used.
+/// gate of its member are used.
 pub(crate) fn complete(
     table: &MemberTable,
     credentials: GroupCredentials,
@@ -85,7 +85,6 @@ pub(crate) async fn decide_tickets(
         return Some(true);
     }
     let decision = gate?.authorize(&peer, None);
-
     tasks
         .timeout(TICKET_TIMEOUT, "current tickets", decision)
         .await

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::GroupId;
 
-use super::table::Answer;
-use super::table::MemberTable;
+use super::table::{Answer, MemberTable};
 use crate::groups::admin::operation::OperationRefused;
 use crate::groups::supervisor::{
     Input, InterestId, Joiner, MemberRequest, MemberSettings, Refusal,

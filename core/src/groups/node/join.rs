@@ -19,8 +19,7 @@ use super::interest::Interest;
 use super::options::{JoinOptions, LocalReplica};
 use super::records;
 use super::stored::GroupDescriptor;
-use super::table::Answer;
-use super::table::MemberTable;
+use super::table::{Answer, MemberTable};
 use crate::groups::admin::authorization::Keyring;
 use crate::groups::error::Stopped;
 use crate::groups::member::context::GroupsContext;
@@ -77,7 +76,11 @@ impl JoinOptions {
             data,
         } = request.await;
         let (member, data) = match decision {
-            Decision::Start(preference, retention, usage) => {
+            Decision::Start {
+                preference,
+                retention,
+                usage,
+            } => {
                 self.retention = retention;
                 replica.preference = preference;
                 self.join_only = !usage.may_create;
@@ -163,7 +166,6 @@ impl JoinOptions {
             notices,
             announcement,
             data: data.clone(),
-
             after_leaving: Incarnation::from_rng(&mut node.rng()),
         };
         // The worker may end immediately, which must not precede this call.
@@ -433,15 +435,16 @@ async fn run_worker(
 ) {
     let WorkerExit {
         store,
+        cleanup,
         events_removal,
         mut departed,
     } = worker.run().await;
-    if replaced.is_some() && matches!(store, Some((_, StoreCleanup::UndoJoin))) {
+    if replaced.is_some() && cleanup == Some(StoreCleanup::UndoJoin) {
         guard.failure = Ending::Refused;
     }
     let group = guard.member.group;
     let name = &guard.member.name;
-    if let Some((store, cleanup)) = store
+    if let Some((store, cleanup)) = store.zip(cleanup)
         && let Err(error) = records::clean_up(&guard.table, store, group, cleanup, replaced).await
     {
         tracing::error!(

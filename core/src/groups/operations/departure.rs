@@ -131,7 +131,7 @@ pub(in crate::groups) async fn delete(
         uncertain(
             ErrorKind::TimedOut,
             "the deletion was not committed in time, and may still take effect; it requires \
-                 a quorum of the voters",
+             a quorum of the voters",
         )
     })?;
     match member.stop_reason() {

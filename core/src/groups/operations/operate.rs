@@ -60,18 +60,11 @@ pub(crate) async fn operate(
     if operation == Operation::Delete {
         return delete(table, group).await;
     }
-    match skips {
-        Some(skip)
-            if !table
-                .context()
-                .skipped
-                .add(group, skip.generation, skip.entry)
-                .await =>
-        {
-            Err(OperationRefused::NotStored)
-        }
-        _ => Ok(()),
-    }
+    let Some(SkippedEntry { generation, entry }) = skips else {
+        return Ok(());
+    };
+    let is_stored = table.context().skipped.add(group, generation, entry).await;
+    is_stored.then_some(()).ok_or(OperationRefused::NotStored)
 }
 
 /// Commits the deletion of a group through this node's member, which may be passive.
@@ -102,13 +95,12 @@ fn dispatch_operation(
         return force_creation(table, group, false).map(|()| None);
     }
     let member = table.find(group).ok_or(OperationRefused::NotAMember)?;
-    let is_passive = member.is_passive;
     let status = member.status.get();
     let event = match operation {
         Operation::Create | Operation::Forget => return Ok(None),
         Operation::Delete => return status.check_delete().map(|()| None),
         Operation::SetRetention(_) | Operation::ConsumerGroup { .. } => {
-            return (!is_passive)
+            return (!member.is_passive)
                 .then_some(None)
                 .ok_or(OperationRefused::Passive);
         }
@@ -120,7 +112,7 @@ fn dispatch_operation(
         Operation::TransferLeadership | Operation::Remove(_) => {
             return Err(OperationRefused::NotLeader);
         }
-        Operation::Recover | Operation::Skip(_) if is_passive => {
+        Operation::Recover | Operation::Skip(_) if member.is_passive => {
             return Err(OperationRefused::Passive);
         }
         Operation::Recover => {
@@ -135,25 +127,20 @@ fn dispatch_operation(
             status.check_lost(&(first..end))?;
             Event::Input(Input::DeclareEventsLost(first..end))
         }
-        Operation::Skip(wanted) => {
+        Operation::Skip(entry) => {
             // Only the entry at which the state machine panicked may be skipped. Any other
             // entry may hold an acknowledged write, which a skip would delete at the next
             // restart.
             let has_failed = matches!(
                 status.stopped,
-                Some(Stopped::Poisoned { entry, .. }) if entry == wanted
+                Some(Stopped::Poisoned { entry: poisoned, .. }) if poisoned == entry
             );
             if !member.has_disk() {
                 return Err(OperationRefused::NotStored);
             }
-            let skipped = status.generation.filter(|_| has_failed);
-            let skipped = skipped.map(|generation| {
-                Some(SkippedEntry {
-                    generation,
-                    entry: wanted,
-                })
-            });
-            return skipped.ok_or(OperationRefused::NotPoisoned);
+            let generation = status.generation.filter(|_| has_failed);
+            let generation = generation.ok_or(OperationRefused::NotPoisoned)?;
+            return Ok(Some(SkippedEntry { generation, entry }));
         }
     };
     let sent = member.inbox.events.send(event);

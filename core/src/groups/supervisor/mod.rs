@@ -142,7 +142,11 @@ pub(super) struct Usage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     /// The requester starts the member. Without a preference, the member is a reader.
-    Start(Option<LeadershipPreference>, Retention, Usage),
+    Start {
+        preference: Option<LeadershipPreference>,
+        retention: Retention,
+        usage: Usage,
+    },
     /// The requester uses the running member.
     Share,
     /// The request to leave, abandon or forget has found no member that it would affect.
@@ -690,7 +694,11 @@ impl MemberSupervisor {
         {
             retention = host.settings.retention;
         }
-        let decision = Decision::Start(preference, retention, member.announced);
+        let decision = Decision::Start {
+            preference,
+            retention,
+            usage: member.announced,
+        };
         self.members.insert(group, member);
         decision
     }

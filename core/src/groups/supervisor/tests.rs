@@ -215,7 +215,9 @@ impl Node {
             assert!(!is_foreign, "a hosted group has another type");
         }
         match *decision {
-            Decision::Start(preference, _, usage) => {
+            Decision::Start {
+                preference, usage, ..
+            } => {
                 assert!(self.process.is_none(), "two members are running");
                 self.process = Some(Process {
                     starter: index,

@@ -84,8 +84,9 @@ pub(super) struct GroupWorkerParts {
 /// The cleanup work for a group that has ended on this node.
 #[derive(Default)]
 pub(super) struct WorkerExit {
-    /// The store, if it must be changed.
-    pub(super) store: Option<(GroupStore, StoreCleanup)>,
+    /// The store, if it requires `cleanup`.
+    pub(super) store: Option<GroupStore>,
+    pub(super) cleanup: Option<StoreCleanup>,
     /// Removes the event files, after the log has been erased.
     pub(super) events_removal: Option<BoxFuture<'static, Result<(), StorageError>>>,
     /// Responds to the other members on behalf of this node, if the node will never return as the
@@ -105,6 +106,18 @@ pub(super) enum StoreCleanup {
     UndoJoin,
 }
 
+/// The latest period in which a simulation may make this replica lag.
+struct LagPeriod {
+    start: Instant,
+    is_lagging: bool,
+}
+
+/// A strong read that waits for its confirmation.
+struct StrongRead {
+    started: Instant,
+    query: Query,
+}
+
 /// The worker of one group.
 pub(super) struct GroupWorker {
     parts: GroupWorkerParts,
@@ -114,13 +127,10 @@ pub(super) struct GroupWorker {
     jobs: Jobs,
     /// The signature of the application's state machine.
     signature: UniqueId,
-    /// The start of the latest period in which a simulation may make this replica lag, and whether
-    /// it does.
-    lag: (Instant, bool),
+    lag: LagPeriod,
     /// The end of the last pause of the process that the state machine knows of.
     resumed_at: Instant,
-    /// The pending strong reads, each with its start time.
-    reads: BTreeMap<ReadId, (Instant, Query)>,
+    reads: BTreeMap<ReadId, StrongRead>,
     next_read_id: u64,
     /// The weak reads, which run at the end of the turn. During a turn, consensus may have switched
     /// to another generation while the state still belongs to the previous one.
@@ -174,7 +184,10 @@ impl GroupWorker {
             signature: state.signature(),
             calls: PendingCalls::new(member.name.clone(), member.budget.clone()),
             jobs: Jobs::default(),
-            lag: (Instant::ZERO, false),
+            lag: LagPeriod {
+                start: Instant::ZERO,
+                is_lagging: false,
+            },
             resumed_at: Instant::ZERO,
             reads: BTreeMap::new(),
             next_read_id: 0,
@@ -461,13 +474,11 @@ impl GroupWorker {
         if !matches!(envelope.message, consensus::messages::Message::Append(_)) {
             return false;
         }
-        if now >= self.lag.0 + 2 * LAG {
-            self.lag = (
-                now,
-                BuggifyPoint::LaggingReplica.fires_in(&self.member.name),
-            );
+        if now >= self.lag.start + 2 * LAG {
+            self.lag.start = now;
+            self.lag.is_lagging = BuggifyPoint::LaggingReplica.fires_in(&self.member.name);
         }
-        self.lag.1 && now < self.lag.0 + LAG
+        self.lag.is_lagging && now < self.lag.start + LAG
     }
 
     /// Answers commands without submitting them, and returns their cost to the budget.
@@ -494,7 +505,13 @@ impl GroupWorker {
             Consistency::Strong => {
                 let id = ReadId(self.next_read_id);
                 self.next_read_id += 1;
-                self.reads.insert(id, (now, query));
+                self.reads.insert(
+                    id,
+                    StrongRead {
+                        started: now,
+                        query,
+                    },
+                );
                 self.parts.machine.handle(now, Input::Read(id, timeout));
             }
         }
@@ -679,14 +696,14 @@ impl GroupWorker {
                 }
             }
             Output::ReadReady(id, version) => {
-                if let Some((started, query)) = self.reads.remove(&id) {
+                if let Some(StrongRead { started, query }) = self.reads.remove(&id) {
                     let took = self.now().since(started);
                     self.member.meter.strong_reads.record(took, 1);
                     self.read(query, Some(version));
                 }
             }
             Output::ReadFailed(id, error) => {
-                if let Some((_, query)) = self.reads.remove(&id) {
+                if let Some(StrongRead { query, .. }) = self.reads.remove(&id) {
                     let reason = self.stopped.clone().unwrap_or(Stopped::ShutDown);
                     query(Err(QueryError::of(error, || self.reported_reason(reason))));
                 }

@@ -61,7 +61,7 @@ impl GroupWorker {
         }
         self.calls.end_all();
         let reads = std::mem::take(&mut self.reads).into_values();
-        for query in reads.map(|it| it.1).chain(self.weak_reads.drain(..)) {
+        for query in reads.map(|it| it.query).chain(self.weak_reads.drain(..)) {
             query(Err(QueryError::Stopped(reason.clone())));
         }
         let is_refused = is_mismatch(&reason) && !self.published.has_been_online;
@@ -82,7 +82,8 @@ impl GroupWorker {
         WorkerExit {
             events_removal: must_delete.then(|| self.parts.outputs.removal()),
             departed: is_permanent.then(departed).flatten(),
-            store: self.parts.store.take().zip(cleanup),
+            store: self.parts.store.take().filter(|_| cleanup.is_some()),
+            cleanup,
         }
     }
 }
