@@ -27,3 +27,5 @@ pub(super) mod readiness;
 pub(super) mod records;
 pub(super) mod stored;
 pub(super) mod table;
+#[cfg(test)]
+mod tests;

@@ -16,7 +16,7 @@ use crate::groups::member::local::LocalMember;
 
 /// The number of deleted groups whose record the node retains. The bootstrap peers retain the
 /// tombstones of the others.
-const DELETED_MAX: usize = 64;
+pub(super) const DELETED_MAX: usize = 64;
 
 /// The keys and settings that a passive member requires. The store retains them with the group.
 #[derive(Clone, Serialize, Deserialize)]

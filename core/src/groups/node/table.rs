@@ -36,7 +36,7 @@ pub(crate) struct MemberTable(pub(super) Arc<TableShared>);
 
 pub(super) struct TableShared {
     context: Arc<GroupsContext>,
-    state: Mutex<TableState>,
+    pub(super) state: Mutex<TableState>,
     /// Notified when a group is added.
     pub(super) added: Notify,
     member_ended: watch::Sender<()>,
