@@ -1,5 +1,8 @@
 //! Repository-wide checks that neither the compiler nor Clippy performs.
 
+#[path = "tidy/groups.rs"]
+mod groups;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{MAIN_SEPARATOR, Path, PathBuf};
@@ -160,39 +163,6 @@ fn modules_of_core_import_only_from_lower_layers() {
             let lines = lines_with(&sources, &paths).into_iter();
             upward.extend(lines.filter(|line| !line.contains(": pub use ")));
         }
-    }
-    assert_eq!(upward, [""; 0]);
-}
-
-#[test]
-fn folders_of_groups_import_only_from_lower_folders() {
-    const FOLDERS: [&str; 13] = [
-        "clients",
-        "gateway",
-        "handles",
-        "operations",
-        "node",
-        "worker",
-        "member",
-        "supervisor",
-        "status",
-        "state",
-        "admin",
-        "bonds",
-        "creation",
-    ];
-    let mut upward = Vec::new();
-    for (layer, folder) in FOLDERS.iter().enumerate() {
-        // The root of `groups` re-exports the types of `handles`.
-        let mut paths = Vec::from_iter((layer > 2).then(|| "use crate::groups::{".to_owned()));
-        for higher in &FOLDERS[..layer] {
-            paths.push(format!("use crate::groups::{higher}::"));
-            paths.push(format!("use super::{higher}::"));
-        }
-        let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-        let mut sources = files(&format!("core/src/groups/{folder}"), &[".rs"]);
-        sources.retain(|file| !file.path.contains("tests"));
-        upward.extend(lines_with(&sources, &paths));
     }
     assert_eq!(upward, [""; 0]);
 }

@@ -1,4 +1,7 @@
-//! The event loop that runs a sans-IO state machine. All protocols share it.
+//! An event loop that runs a sans-IO state machine in a task with a queue.
+//!
+//! Protocols that batch their inputs or wait for several sources, such as groups and clients, have
+//! their own loops. Others, such as bonds, keep their state machine behind a lock.
 
 use smalti_base::Machine;
 use smalti_base::time::Instant;
