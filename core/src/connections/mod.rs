@@ -44,6 +44,7 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::HostAddr;
 use smalti_base::wire::{Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
@@ -476,5 +477,37 @@ impl Connections {
                 Err(error)
             }
         }
+    }
+
+    pub(crate) fn is_protected(&self) -> bool {
+        self.0.local.scope == scope::Scope::Protected
+    }
+
+    /// Returns whether this node may dial `address`.
+    ///
+    /// A process that listens on all interfaces, such as a CLI command, announces no loopback
+    /// address. Packets to the machine's other addresses also use the loopback interface.
+    fn may_dial(&self, address: &SocketAddr) -> bool {
+        let is_own = || self.tasks().runtime().is_own_address(address.ip());
+        !self.is_protected() || scope::is_loopback(address) || is_own()
+    }
+
+    /// Fails if a peer has addresses or host names, but this node may dial none of them.
+    pub(crate) fn check_scope(
+        &self,
+        addresses: &[SocketAddr],
+        hosts: &[HostAddr],
+    ) -> Result<(), LinkError> {
+        if !self.is_protected()
+            || addresses.iter().any(|it| self.may_dial(it))
+            || hosts
+                .iter()
+                .any(|it| scope::resolve_localhost(it).is_some())
+        {
+            return Ok(());
+        }
+        let address = addresses.first().map(ToString::to_string);
+        let address = address.or_else(|| hosts.first().map(ToString::to_string));
+        address.map_or(Ok(()), |address| Err(LinkError::OtherMachine { address }))
     }
 }

@@ -105,8 +105,7 @@ pub(crate) use member::local::LocalMember;
 pub use member::pending::{Executed, Pending, PendingMany};
 pub use member::query::{Consistency, Queried};
 pub(crate) use member::service::{
-    ClientService, ClientWatches, CommandRefusal, ReadContext, ServiceError, ServiceResult,
-    WatchEvent,
+    ClientService, ClientWatches, ReadContext, ServiceError, ServiceResult, WatchEvent,
 };
 pub(crate) use member::storage::GroupStorage;
 pub(crate) use node::client_links::ClientProtocol;
@@ -126,7 +125,7 @@ pub use smalti_consensus::entries::{Conflict, Difference};
 pub use smalti_consensus::ids::{Generation, Index, Position as Cursor, Term, Version};
 pub use smalti_consensus::keys::{GroupKey, WriteKey, WriteVerifier};
 pub use smalti_consensus::storage::{ChunkReader, RestoreError};
-pub(crate) use state::codec::{CommandCodec, push_output, push_refusal};
+pub(crate) use state::codec::{CommandCodec, CommandRefusal, push_output, push_refusal};
 pub use state::harness::StateMachineHarness;
 pub use state::machine::{NoOp, Serialized, Snapshot, StateMachine};
 pub use status::event::GroupEvent;

@@ -2,7 +2,6 @@
 
 mod config;
 mod protection;
-mod secrets;
 mod start;
 
 use std::collections::BTreeSet;

@@ -13,10 +13,9 @@ use smalti_consensus::application::VersionLimit;
 use crate::groups::member::feature::Feature;
 use crate::groups::member::local::LocalMember;
 use crate::groups::member::query::{self, Consistency};
-use crate::groups::member::service::{
-    ClientService, CommandRefusal, ReadContext, ServiceError, ServiceResult,
-};
+use crate::groups::member::service::{ClientService, ReadContext, ServiceError, ServiceResult};
 use crate::groups::state::adapter::Adapter;
+use crate::groups::state::codec::CommandRefusal;
 use crate::groups::state::machine::StateMachine;
 use crate::runtime::BoxFuture;
 

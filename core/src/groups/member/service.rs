@@ -10,6 +10,7 @@ use smalti_consensus::clients::{MESSAGE_LEN_MAX, ReadAnswer};
 use smalti_consensus::ids::Version;
 
 use super::inbox::MemberInbox;
+use crate::groups::state::codec::CommandRefusal;
 use crate::runtime::BoxFuture;
 
 /// The maximum size of one part of a result in bytes, which leaves room for its header.
@@ -39,14 +40,6 @@ pub(crate) trait ClientService: Send + Sync + 'static {
         query: &'a [u8],
         read: &'a mut ReadContext<'_>,
     ) -> BoxFuture<'a, ServiceResult>;
-}
-
-/// The reason why a gateway does not forward a command.
-pub(crate) enum CommandRefusal {
-    /// No member can decode the command.
-    Invalid(String),
-    /// This member would ignore a part of the command, and an older one may not.
-    Lossy,
 }
 
 /// The watches of one client. Each of them ends with its first answer.

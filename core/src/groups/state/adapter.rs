@@ -20,10 +20,9 @@ use smalti_consensus::config::Config;
 use smalti_consensus::ids::{Position, Version};
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
-use super::codec::{CommandCodec, push_output, push_refusal};
+use super::codec::{CommandCodec, CommandRefusal, push_output, push_refusal};
 use super::guarded::entry_of;
 use super::machine::{Snapshot, StateMachine};
-use crate::groups::CommandRefusal;
 use crate::groups::error::Stopped;
 
 /// The application versions of a command or a snapshot.

@@ -6,6 +6,14 @@ use smalti_consensus::application::OutputsBuilder;
 
 use crate::groups::error::CommandError;
 
+/// The reason why a gateway does not forward a command.
+pub(crate) enum CommandRefusal {
+    /// No member can decode the command.
+    Invalid(String),
+    /// This member would ignore a part of the command, and an older one may not.
+    Lossy,
+}
+
 /// The caller's side of a [`ReplicatedState`](smalti_consensus::application::ReplicatedState).
 pub(crate) trait CommandCodec {
     type Command;
