@@ -15,7 +15,7 @@ use smalti_discovery::{
     Catalog, Command, EntryVersion, Event, LocalChange, OneOrMany, PeerEntry, SignedPeerEntry,
     VerifiedEntry,
 };
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 
 use super::catalog_watch::CatalogWatch;
 use super::isolation::BootstrapErrors;
@@ -27,7 +27,7 @@ use super::worker::Event as WorkerEvent;
 use crate::connections::Connections;
 use crate::runtime::{Endpoint, oneshot};
 use crate::task::Tasks;
-use crate::task::events::Events;
+use crate::task::events::{Events, WeakEventSender};
 use crate::watch;
 
 /// A handle to a node's gossip discovery, returned by
@@ -60,7 +60,7 @@ pub(super) struct DiscoveryParts {
     pub(super) catalog: watch::Receiver<Catalog>,
     /// A second watch of the catalog, which is also notified of each new RTT measurement.
     pub(super) catalog_with_rtts: watch::Receiver<Catalog>,
-    pub(super) subscribers: broadcast::WeakSender<Event>,
+    pub(super) subscribers: WeakEventSender<Event>,
     pub(super) clock: ClockSkewReport,
     pub(super) bootstrap_errors: BootstrapErrors,
     /// The node's tickets.
@@ -175,7 +175,7 @@ impl Discovery {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
-        Events::new(&self.0.subscribers)
+        self.0.subscribers.subscribe()
     }
 
     /// Returns this node's own catalog entry.
@@ -660,10 +660,7 @@ impl Discovery {
 
     /// Sends `event` to all subscribers.
     pub(crate) fn notify(&self, event: Event) {
-        if let Some(subscribers) = self.0.subscribers.upgrade() {
-            // Sending fails only if there are no subscribers.
-            let _ = subscribers.send(event);
-        }
+        self.0.subscribers.send(event);
     }
 
     /// Announces this node's departure, and waits until its neighbours have been notified.

@@ -16,7 +16,7 @@ use smalti_discovery::{
     BootstrapPeer, Catalog, Command, Config, Identity, Input, ListingChange, Message, Output,
     RequestError, RequestId, SessionId, SyncMessage,
 };
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 
 use super::handle::{ClockSkewReport, Discovery, DiscoveryParts};
 use super::isolation::BootstrapErrors;
@@ -30,6 +30,7 @@ use crate::discovery::ticket_store::TicketStore;
 use crate::runtime::oneshot;
 use crate::task::Tasks;
 use crate::task::driver::{MachineHost, drive};
+use crate::task::events::EventSender;
 use crate::watch;
 
 /// The capacity of the worker's event queue. Links and handles wait while it is full.
@@ -89,7 +90,7 @@ pub(crate) fn start(
 ) -> Discovery {
     let tasks = tasks.child();
     let (events, queue) = mpsc::channel(EVENTS_MAX);
-    let (subscribers, _) = broadcast::channel(config.events_backlog.max(1));
+    let subscribers = EventSender::new(config.events_backlog);
     let listening = subscribers.downgrade();
     let local = identity.secret_key.peer_id();
     let runtime = tasks.runtime().clone();
@@ -211,7 +212,7 @@ struct DiscoveryWorker {
     catalog_changed: Option<bool>,
     /// Whether an RTT was measured in this turn.
     rtt_measured: bool,
-    subscribers: broadcast::Sender<machine::Event>,
+    subscribers: EventSender<machine::Event>,
     clock: ClockSkewReport,
     left: bool,
 }
@@ -423,7 +424,6 @@ impl DiscoveryWorker {
             // The tickets worker logs `TicketRejected`.
             _ => {}
         }
-        // Sending fails only if there are no subscribers.
-        let _ = self.subscribers.send(event);
+        self.subscribers.send(event);
     }
 }

@@ -20,7 +20,6 @@ use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::consumer::{Config, ConsumerMachine, Event};
 use smalti_messaging::streams::history::{Position, Start};
 use smalti_messaging::streams::{Backoff, ConsumerNumber, Criteria, Subscribe};
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
@@ -37,7 +36,7 @@ use crate::meters::Direction;
 use crate::runtime::Runtime;
 use crate::task::HandleGuard;
 use crate::task::Tasks;
-use crate::task::events::{BACKLOG, Events};
+use crate::task::events::{BACKLOG, EventSender, Events, WeakEventSender};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
 use crate::watch;
@@ -85,7 +84,7 @@ pub struct Consumer<D> {
     /// The error for the undecodable message at which the consumer has stopped.
     failure: Option<Stopped>,
     pub(super) table: watch::Sender<SubscriptionTable>,
-    pub(super) events: broadcast::WeakSender<Event>,
+    pub(super) events: WeakEventSender<Event>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
@@ -329,10 +328,7 @@ impl<D> Consumer<D> {
     }
 
     pub(super) fn emit(&self, event: Event) {
-        if let Some(events) = self.events.upgrade() {
-            // Sending fails only if there are no receivers.
-            let _ = events.send(event);
-        }
+        self.events.send(event);
     }
 
     /// Returns the id of the stream.
@@ -386,7 +382,7 @@ impl<D> Consumer<D> {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
-        Events::new(&self.events)
+        self.events.subscribe()
     }
 }
 
@@ -419,7 +415,7 @@ pub(super) struct ConsumerParts {
     stream: StreamId,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) table: watch::Sender<SubscriptionTable>,
-    events: broadcast::WeakSender<Event>,
+    events: WeakEventSender<Event>,
     pub(super) close: CancellationToken,
     runtime: Arc<dyn Runtime>,
     /// The initial position.
@@ -817,7 +813,7 @@ impl Streams {
         }
         let schema = D::schema();
         let stream = settings.stream.unwrap_or_else(D::stream_id);
-        let (app_events, _) = broadcast::channel(BACKLOG);
+        let app_events = EventSender::new(BACKLOG);
         let capacity = settings.capacity.varied(self.0.tasks.runtime().variation());
         let mut parts = self.consumer_parts(stream, capacity, app_events.downgrade());
         if let Start::After(position) = &settings.config.start {
@@ -865,7 +861,7 @@ impl Streams {
         &self,
         stream: StreamId,
         capacity: Capacity,
-        events: broadcast::WeakSender<Event>,
+        events: WeakEventSender<Event>,
     ) -> ConsumerParts {
         ConsumerParts {
             stream,
@@ -881,8 +877,7 @@ impl Streams {
     }
 
     fn ended_consumer<D: Datum>(&self, reason: Stopped) -> Consumer<D> {
-        let (ended, _) = broadcast::channel(1);
-        let parts = self.consumer_parts(D::stream_id(), Capacity::of(0), ended.downgrade());
+        let parts = self.consumer_parts(D::stream_id(), Capacity::of(0), WeakEventSender::ended());
         parts.inbox.close();
         parts.table.end(reason);
         parts.into()

@@ -11,7 +11,6 @@ use smalti_messaging::streams::ProducerPosition;
 use smalti_messaging::streams::consumer::{AttemptId, Event};
 use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
@@ -25,7 +24,7 @@ use super::subscription_table::{
 };
 use crate::meters::{Direction, StreamMeter};
 use crate::task::Tasks;
-use crate::task::events::BACKLOG;
+use crate::task::events::{BACKLOG, EventSender};
 use crate::task::stopped::Stopped;
 use crate::watch;
 
@@ -39,7 +38,7 @@ pub(crate) struct ConsumerFeed {
     key: PeerId,
     inbox: Arc<ConsumerInbox>,
     table: watch::Sender<SubscriptionTable>,
-    events: broadcast::Sender<Event>,
+    events: EventSender<Event>,
     meter: Arc<StreamMeter>,
     /// The counters of the current source and of the earlier ones.
     counters: BTreeMap<PeerId, Arc<SubscriptionCounters>>,
@@ -60,7 +59,7 @@ impl Streams {
         position: Position,
         skips_undecodable: bool,
     ) -> (Consumer<D>, ConsumerFeed) {
-        let (events, _) = broadcast::channel(BACKLOG);
+        let events = EventSender::new(BACKLOG);
         let capacity = Capacity::default().varied(self.0.tasks.runtime().variation());
         let mut parts = self.consumer_parts(stream, capacity, events.downgrade());
         parts.position = position;
@@ -98,8 +97,7 @@ impl ConsumerFeed {
 
     /// Reports `event` to the application.
     pub(crate) fn emit(&self, event: Event) {
-        // Sending fails only if there are no receivers.
-        let _ = self.events.send(event);
+        self.events.send(event);
     }
 
     fn counters(&mut self, peer: PeerId) -> Arc<SubscriptionCounters> {

@@ -19,7 +19,6 @@ use smalti_messaging::streams::ProducerInstance;
 use smalti_messaging::streams::history::HistoryLimits;
 use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
 use smalti_messaging::streams::slow_consumers::{QUEUE_LIMIT, RuleConfig};
-use tokio::sync::broadcast;
 
 use super::capacity::Capacity;
 use super::condition::StreamConditions;
@@ -35,7 +34,7 @@ use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::meters::Direction;
 use crate::observer;
 use crate::runtime::TimeSource;
-use crate::task::events::{BACKLOG, Events};
+use crate::task::events::{BACKLOG, EventSender, Events, WeakEventSender};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
 
@@ -327,7 +326,7 @@ impl<D> Producer<D> {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
-        Events::new(&self.core.events)
+        self.core.events.subscribe()
     }
 }
 
@@ -910,7 +909,7 @@ impl Streams {
             disconnect_lagging: settings.config.disconnect_lagging,
             needs_consumer: !online_when.is_met(&SubscriptionTable::default()),
         };
-        let (app_events, _) = broadcast::channel(BACKLOG);
+        let app_events = EventSender::new(BACKLOG);
         let core = self.core(
             stream,
             &ProducerCoreConfig {
@@ -988,7 +987,7 @@ impl Streams {
         &self,
         stream: StreamId,
         queue: &ProducerCoreConfig,
-        events: broadcast::WeakSender<Event>,
+        events: WeakEventSender<Event>,
     ) -> Arc<ProducerCore> {
         let runtime = self.0.tasks.runtime().clone();
         let retire = self.0.shutdown.child_token();
@@ -1006,8 +1005,7 @@ impl Streams {
             selects: selects::<D>,
             schema: D::schema(),
         };
-        let (ended, _) = broadcast::channel(1);
-        let core = self.core(D::stream_id(), &empty_config, ended.downgrade());
+        let core = self.core(D::stream_id(), &empty_config, WeakEventSender::ended());
         core.fanout.close();
         core.fanout.set_result(Ok(()));
         core.table.end(reason);

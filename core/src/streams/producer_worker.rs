@@ -14,7 +14,7 @@ use smalti_messaging::streams::losses::{Loss, LossCause, SubscriptionStart};
 use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
 use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
 use smalti_messaging::streams::{ProducerInstance, is_closing};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 
 use super::fanout::QueueStatus;
 use super::handle::Streams;
@@ -31,6 +31,7 @@ use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
 use crate::runtime::{TimeSource, oneshot};
 use crate::task::driver::{MachineHost, drive};
+use crate::task::events::EventSender;
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::Gate;
 
@@ -47,7 +48,7 @@ const SEND_WARNING_TIME: Duration = Duration::from_secs(10);
 /// The parameters of a producer's worker.
 pub(super) struct ProducerWorkerParams {
     pub(super) core: Arc<ProducerCore>,
-    pub(super) app_events: broadcast::Sender<machine::Event>,
+    pub(super) app_events: EventSender<machine::Event>,
     pub(super) machine: ProducerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
@@ -246,7 +247,7 @@ enum HistoryStart {
 struct ProducerWorker {
     tasks: Tasks,
     core: Arc<ProducerCore>,
-    app_events: broadcast::Sender<machine::Event>,
+    app_events: EventSender<machine::Event>,
     streams: Streams,
     meter: Arc<StreamMeter>,
     generation: u64,
@@ -399,8 +400,7 @@ impl MachineHost for ProducerWorker {
                     warn_limited!(self.tasks, %stream, %peer, %reason, "refused a consumer");
                 }
                 tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
-                // Sending fails only if there are no receivers.
-                let _ = self.app_events.send(event);
+                self.app_events.send(event);
             }
         }
     }

@@ -13,7 +13,6 @@ use smalti_messaging::streams::history::{HistoryLimits, Selects};
 use smalti_messaging::streams::producer::Event;
 use smalti_messaging::streams::segment::SEGMENT_LEN;
 use smalti_messaging::streams::slow_consumers::RuleConfig;
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Capacity;
@@ -22,6 +21,7 @@ use super::folding::Folding;
 use super::subscription_table::SubscriptionTable;
 use crate::encoder::MessageEncoder;
 use crate::runtime::Runtime;
+use crate::task::events::WeakEventSender;
 use crate::task::stopped::Stopped;
 use crate::task::{HandleGuard, Tasks};
 use crate::watch;
@@ -64,7 +64,7 @@ pub(super) struct ProducerCore {
     pub(super) created_at: Instant,
     pub(super) fanout: Arc<Fanout>,
     pub(super) table: watch::Sender<SubscriptionTable>,
-    pub(super) events: broadcast::WeakSender<Event>,
+    pub(super) events: WeakEventSender<Event>,
     /// Cancelled when the producer must drain and end.
     pub(super) retire: CancellationToken,
     pub(super) runtime: Arc<dyn Runtime>,
@@ -116,7 +116,7 @@ impl ProducerCore {
         queue: &ProducerCoreConfig,
         runtime: Arc<dyn Runtime>,
         retire: CancellationToken,
-        events: broadcast::WeakSender<Event>,
+        events: WeakEventSender<Event>,
     ) -> Self {
         let segment_len = queue.segment_len();
         let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered)

@@ -12,7 +12,6 @@ use smalti_base::sync::IgnorePoison;
 use smalti_discovery::PeerInfo;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::Event;
-use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 use super::condition::StreamConditions;
@@ -25,7 +24,7 @@ use super::subscription_table::SubscriptionTable;
 use crate::runtime::{Runtime, run_blocking};
 use crate::task::HandleGuard;
 use crate::task::condition::Condition;
-use crate::task::events::Events;
+use crate::task::events::{Events, WeakEventSender};
 use crate::task::stopped::Stopped;
 use crate::tickets::TicketValidator;
 use crate::watch;
@@ -72,7 +71,7 @@ pub struct StreamView<S> {
     states: Arc<ViewStates<S>>,
     changes: watch::Receiver<u64>,
     table: watch::Sender<SubscriptionTable>,
-    events: broadcast::WeakSender<Event>,
+    events: WeakEventSender<Event>,
     _close_guard: Arc<ViewCloseGuard>,
 }
 
@@ -198,7 +197,7 @@ impl<S> StreamView<S> {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<Event> {
-        Events::new(&self.events)
+        self.events.subscribe()
     }
 }
 

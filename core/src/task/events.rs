@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
@@ -46,10 +47,71 @@ async fn receive<E: Clone>(mut receiver: broadcast::Receiver<E>) -> RecvOutput<E
     (receiver.recv().await, receiver)
 }
 
+/// The sending end of a source's [`Events`]. Dropping it ends their streams.
+pub(crate) struct EventSender<E>(Arc<EventRing<E>>);
+
+/// A reference to an [`EventSender`] for the source's handles. It does not keep the channel open,
+/// so the streams end when the source stops, even if the application still has a handle.
+#[derive(Clone)]
+pub(crate) struct WeakEventSender<E>(Weak<EventRing<E>>);
+
+struct EventRing<E> {
+    backlog: usize,
+    /// Created for the first receiver, because a channel allocates all its slots at once, and most
+    /// sources never have a receiver.
+    channel: OnceLock<broadcast::Sender<E>>,
+}
+
+impl<E> EventSender<E> {
+    /// Creates a sender that buffers `backlog` events for a slow receiver, and at least one.
+    pub(crate) fn new(backlog: usize) -> Self {
+        Self(Arc::new(EventRing {
+            backlog: backlog.max(1),
+            channel: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakEventSender<E> {
+        WeakEventSender(Arc::downgrade(&self.0))
+    }
+
+    /// Sends `event` to the current receivers, if there are any.
+    pub(crate) fn send(&self, event: E) {
+        if let Some(channel) = self.0.channel.get() {
+            // Sending fails only if there are no receivers.
+            let _ = channel.send(event);
+        }
+    }
+}
+
+impl<E: Clone + Send + 'static> WeakEventSender<E> {
+    /// Returns the reference of a source that has already stopped.
+    pub(crate) const fn ended() -> Self {
+        Self(Weak::new())
+    }
+
+    /// Sends `event` to the current receivers, unless the source has stopped.
+    pub(crate) fn send(&self, event: E) {
+        if let Some(ring) = self.0.upgrade() {
+            EventSender(ring).send(event);
+        }
+    }
+
+    /// Subscribes to future events.
+    pub(crate) fn subscribe(&self) -> Events<E> {
+        let receiver = match self.0.upgrade() {
+            Some(ring) => {
+                let create = || broadcast::Sender::new(ring.backlog);
+                ring.channel.get_or_init(create).subscribe()
+            }
+            None => broadcast::channel(1).1,
+        };
+        Events(ReusableBoxFuture::new(receive(receiver)))
+    }
+}
+
 impl<E: Clone + Send + 'static> Events<E> {
-    /// Subscribes to future events. The source's handles store a `WeakSender`, which does not keep
-    /// the channel open. The stream therefore ends when the source stops, even if the application
-    /// still has a handle.
+    /// Subscribes to the future events of a group.
     pub(crate) fn new(sender: &broadcast::WeakSender<E>) -> Self {
         let receiver = match sender.upgrade() {
             Some(sender) => sender.subscribe(),
@@ -109,15 +171,32 @@ mod tests {
 
     #[test]
     fn the_stream_reports_lag_and_continues_until_the_sender_is_dropped() {
-        let (sender, _) = broadcast::channel(2);
-        let mut events = Events::new(&sender.downgrade());
+        let sender = EventSender::new(2);
+        let mut events = sender.downgrade().subscribe();
         assert_eq!(events.recv().now_or_never(), None);
         for event in 1..=5 {
-            sender.send(event).unwrap();
+            sender.send(event);
         }
         drop(sender);
         let received = events.by_ref().collect::<Vec<_>>().now_or_never();
         assert_eq!(received, Some(vec![Err(EventsLagged(3)), Ok(4), Ok(5)]));
         assert_eq!(events.recv().now_or_never(), Some(None));
+    }
+
+    #[test]
+    fn the_ring_is_allocated_for_the_first_receiver_and_shared_with_later_ones() {
+        let sender = EventSender::new(BACKLOG);
+        let weak = sender.downgrade();
+        sender.send(1);
+        assert!(sender.0.channel.get().is_none());
+        let first = weak.subscribe();
+        sender.send(2);
+        let second = weak.subscribe();
+        weak.send(3);
+        drop(sender);
+        weak.send(4);
+        let received = [first, second, weak.subscribe()]
+            .map(|events| events.collect::<Vec<_>>().now_or_never().unwrap());
+        assert_eq!(received, [vec![Ok(2), Ok(3)], vec![Ok(3)], vec![]]);
     }
 }

@@ -12,7 +12,7 @@ use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_messaging::streams::consumer::{AttemptId, ConsumerMachine, Input, Output};
 use smalti_messaging::streams::{MessageType, StartAt, Subscribe, consumer as machine, is_closing};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::candidates::ProducerCandidates;
@@ -31,6 +31,7 @@ use crate::discovery::{CatalogWatch, PeerCondition};
 use crate::meters::StreamMeter;
 use crate::runtime::{TimeSource, oneshot};
 use crate::task::driver::{MachineHost, drive};
+use crate::task::events::EventSender;
 use crate::task::warn_limited;
 use crate::{observer, watch};
 
@@ -48,7 +49,7 @@ pub(super) struct ConsumerWorkerParams {
     pub(super) online_when: PeerCondition,
     pub(super) inbox: Arc<ConsumerInbox>,
     pub(super) table: watch::Sender<SubscriptionTable>,
-    pub(super) app_events: broadcast::Sender<machine::Event>,
+    pub(super) app_events: EventSender<machine::Event>,
     pub(super) meter: Arc<StreamMeter>,
     /// Cancelled to close the consumer.
     pub(super) close: CancellationToken,
@@ -161,7 +162,7 @@ struct ConsumerWorker {
     subscribe: Subscribe,
     message_type: Option<MessageType>,
     inbox: Arc<ConsumerInbox>,
-    app_events: broadcast::Sender<machine::Event>,
+    app_events: EventSender<machine::Event>,
     events: mpsc::Sender<Event>,
     attempts: BTreeMap<AttemptId, Arc<Subscription>>,
     /// The producers that the failure detector watches for this consumer.
@@ -296,8 +297,7 @@ impl MachineHost for ConsumerWorker {
                     _ => {}
                 }
                 tracing::debug!(stream = %stream.short(), ?event, "consumer");
-                // Sending fails only if there are no receivers.
-                let _ = self.app_events.send(event);
+                self.app_events.send(event);
             }
         }
     }
