@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{Streams, Subscriptions};
 use super::shared::ProducerCore;
-use super::subscription::Event;
+use super::subscription::{ConsumerQueue, Event};
 use crate::connections::LinkError;
 use crate::connections::link::Link;
 use crate::runtime::oneshot;
@@ -35,7 +35,7 @@ pub(super) struct ConsumerRegistry {
 
 #[derive(Clone)]
 pub(super) struct RegisteredConsumer {
-    pub(super) events: mpsc::Sender<Event>,
+    pub(super) events: ConsumerQueue,
     /// The gate that validates the tickets of producers.
     pub(super) gate: Option<Gate>,
 }

@@ -16,12 +16,11 @@ use smalti_messaging::streams::{
     Marker, MessageType, ProducerPosition, Reply, StartAt, Subscribe, SubscribeFrom,
     SubscriptionRefusal,
 };
-use tokio::sync::mpsc;
 
 use super::folding::STATE_LEN_MAX;
 use super::inbox::{ConsumerInbox, Delivery};
 use super::shared_receiver::{RecvChannel, SharedReceivers};
-use super::subscription::{Event, Subscription};
+use super::subscription::{ConsumerQueue, Event, Subscription};
 use crate::connections::{ConnectionGuard, LinkError};
 use crate::runtime::{StreamError, oneshot};
 use crate::task::Tasks;
@@ -50,7 +49,7 @@ pub(super) struct SubscriptionReader {
     pub(super) state: BytesMut,
     pub(super) subscription: Arc<Subscription>,
     pub(super) inbox: Arc<ConsumerInbox>,
-    pub(super) events: mpsc::Sender<Event>,
+    pub(super) events: ConsumerQueue,
 }
 
 /// The reason why a subscription ended.
@@ -71,7 +70,7 @@ impl From<LinkError> for SubscriptionEnd {
 }
 
 impl SubscriptionReader {
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(&mut self) {
         let cancelled = self.subscription.cancelled.clone();
         let invalidated = self.subscription.invalidated.clone();
         let end = crate::select! {

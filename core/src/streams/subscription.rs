@@ -11,6 +11,7 @@ use smalti_base::wire::CloseCode;
 use smalti_messaging::datum::{Datum, DecodeError};
 use smalti_messaging::streams::consumer::AttemptId;
 use smalti_messaging::streams::{ProducerInstance, ProducerPosition, SubscriptionRefusal};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::json::wrap_opaque;
@@ -18,6 +19,9 @@ use super::subscription_table::SubscriptionCounters;
 use crate::connections::ConnectionGuard;
 use crate::runtime::oneshot;
 use crate::tickets::Decisions;
+
+/// The capacity of a worker's queue of events. Readers wait while it is full.
+const EVENTS_MAX: usize = 256;
 
 /// The state that a subscription's reader shares with the worker and the application.
 pub(super) struct Subscription {
@@ -116,6 +120,33 @@ impl Subscription {
                 "skipped a message that cannot be decoded; further ones are logged at debug"
             );
         }
+    }
+}
+
+/// The sending end of the queue of a consumer's worker.
+///
+/// The events are boxed, because the channel allocates its slots in blocks of 32. Messages bypass
+/// the worker, so events are rare.
+#[derive(Clone)]
+pub(super) struct ConsumerQueue(mpsc::Sender<Box<Event>>);
+
+impl ConsumerQueue {
+    pub(super) fn new() -> (Self, mpsc::Receiver<Box<Event>>) {
+        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+        (Self(sender), receiver)
+    }
+
+    /// Queues `event` once there is capacity. Fails if the worker has ended.
+    pub(super) fn send(
+        &self,
+        event: Event,
+    ) -> impl Future<Output = Result<(), mpsc::error::SendError<Box<Event>>>> {
+        self.0.send(Box::new(event))
+    }
+
+    /// Waits until the worker has ended.
+    pub(super) async fn closed(&self) {
+        self.0.closed().await;
     }
 }
 

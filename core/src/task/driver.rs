@@ -3,12 +3,15 @@
 //! Protocols that batch their inputs or wait for several sources, such as groups and clients, have
 //! their own loops. Others, such as bonds, keep their state machine behind a lock.
 
+use std::sync::Arc;
+
 use smalti_base::Machine;
 use smalti_base::time::Instant;
 use tokio::sync::mpsc;
 
 use super::Tasks;
 use super::timer::Timer;
+use crate::runtime::Runtime;
 
 /// The maximum number of events per iteration, so that a flood of events cannot starve timers.
 const EVENTS_PER_TURN_MAX: usize = 64;
@@ -65,40 +68,68 @@ impl<E: Send> EventSource<E> for mpsc::UnboundedReceiver<E> {
 }
 
 /// Runs `machine` until its host ends the loop or all event senders have been dropped.
-pub(crate) async fn drive<H: MachineHost>(
+///
+/// This is not an `async fn`, whose future would store each argument twice. A node can have
+/// thousands of these tasks.
+pub(crate) fn drive<H: MachineHost, S: EventSource<H::Event>>(
     tasks: &Tasks,
-    mut machine: H::Machine,
-    mut host: H,
-    mut events: impl EventSource<H::Event>,
-) {
-    let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
-    let mut timer = Timer::new(tasks.runtime().clone());
-    loop {
-        drain(&mut machine, &mut host, tasks.runtime().now());
-        if host.end_turn(&machine).is_break() {
-            return;
-        }
-        let deadline = machine.poll_timeout();
-        crate::select! {
-            reason = timer.until(deadline) => {
-                tracing::trace!(reason, "timer");
-                let now = tasks.runtime().now();
-                handle_due(&mut machine, &mut host, now);
-                machine.handle_timeout(now);
-            },
-            taken = events.take(&mut batch, EVENTS_PER_TURN_MAX) => {
-                if taken == 0 {
-                    return;
-                }
-                let now = tasks.runtime().now();
-                handle_due(&mut machine, &mut host, now);
-                for event in batch.drain(..) {
-                    if let Some(input) = host.input(event) {
-                        machine.handle(now, input);
-                        drain(&mut machine, &mut host, now);
+    machine: H::Machine,
+    host: H,
+    events: S,
+) -> impl Future<Output = ()> + use<H, S> {
+    let mut driver = MachineLoop {
+        events,
+        host,
+        machine,
+        runtime: tasks.runtime().clone(),
+    };
+    async move { driver.run().await }
+}
+
+struct MachineLoop<H: MachineHost, S> {
+    events: S,
+    host: H,
+    machine: H::Machine,
+    runtime: Arc<dyn Runtime>,
+}
+
+impl<H: MachineHost, S: EventSource<H::Event>> MachineLoop<H, S> {
+    async fn run(&mut self) {
+        let Self {
+            events,
+            host,
+            machine,
+            runtime,
+        } = self;
+        let mut batch = Vec::new();
+        let mut timer = Timer::new(runtime.clone());
+        loop {
+            drain(machine, host, runtime.now());
+            if host.end_turn(machine).is_break() {
+                return;
+            }
+            let deadline = machine.poll_timeout();
+            crate::select! {
+                reason = timer.until(deadline) => {
+                    tracing::trace!(reason, "timer");
+                    let now = runtime.now();
+                    handle_due(machine, host, now);
+                    machine.handle_timeout(now);
+                },
+                taken = events.take(&mut batch, EVENTS_PER_TURN_MAX) => {
+                    if taken == 0 {
+                        return;
                     }
-                }
-            },
+                    let now = runtime.now();
+                    handle_due(machine, host, now);
+                    for event in batch.drain(..) {
+                        if let Some(input) = host.input(event) {
+                            machine.handle(now, input);
+                            drain(machine, host, now);
+                        }
+                    }
+                },
+            }
         }
     }
 }

@@ -16,6 +16,7 @@ mod cluster;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use smalti::Criteria;
 use smalti::collections::{Map, MapWriter};
 use smalti::declare::FunctionDef;
 use smalti::functions::{Caller, Handler, Never};
@@ -218,6 +219,49 @@ fn memory_of_an_idle_group() {
     let bytes = allocated.bytes_current / i64::from(3 * GROUPS);
     println!("a member of an idle group occupies {bytes} B");
     assert!(bytes < 110_000, "{bytes} B");
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct TopicMessage {
+    topic: u32,
+}
+
+/// The book's formula for the memory has a term for each of the two results.
+#[test]
+fn memory_of_an_idle_consumer() {
+    const CONSUMERS: u32 = 200;
+    let cluster = Cluster::start(1);
+    let subscribe = |topic: u32| {
+        let builder = cluster.outsider.streams().consumer::<TopicMessage>();
+        let builder = builder.with_criteria(Criteria::field("topic").is(topic));
+        builder.build().expect("failed to create a consumer")
+    };
+    let pause = async || tokio::time::sleep(Duration::from_secs(10)).await;
+    let mut consumers = Vec::new();
+    let allocated = allocation_counter::measure(|| {
+        cluster.run(async {
+            consumers.extend((0..CONSUMERS).map(subscribe));
+            pause().await;
+        });
+    });
+    let bytes = allocated.bytes_current / i64::from(CONSUMERS);
+    println!("a consumer without a producer occupies {bytes} B");
+    assert!(bytes < 7_000, "{bytes} B");
+
+    let mut producer = None;
+    let allocated = allocation_counter::measure(|| {
+        cluster.run(async {
+            producer = Some(cluster.members[0].streams().produce::<TopicMessage>());
+            for consumer in &consumers {
+                let subscribed = consumer.when().subscribed().await;
+                subscribed.expect("the consumer has stopped");
+            }
+            pause().await;
+        });
+    });
+    let bytes = allocated.bytes_current / i64::from(CONSUMERS);
+    println!("both ends of a subscription occupy {bytes} B");
+    assert!(bytes < 20_000, "{bytes} B");
 }
 
 /// A round adds about 2 kB to the logs, the histories and the recent messages, so the rounds fill

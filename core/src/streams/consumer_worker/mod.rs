@@ -12,7 +12,6 @@ use smalti_base::id::PeerId;
 use smalti_base::liveness::Traffic;
 use smalti_messaging::streams::consumer::{AttemptId, ConsumerMachine, Input, Output};
 use smalti_messaging::streams::{MessageType, StartAt, Subscribe, consumer as machine, is_closing};
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::candidates::ProducerCandidates;
@@ -24,7 +23,7 @@ use super::invitations::RegisteredConsumer;
 use super::preference::Preference;
 use super::reader::SubscriptionReader;
 use super::shared::stop_reason;
-use super::subscription::{Event, Subscription};
+use super::subscription::{ConsumerQueue, Event, Subscription};
 use super::subscription_table::SubscriptionTable;
 use crate::connections::PeerWatch;
 use crate::discovery::{CatalogWatch, PeerCondition};
@@ -34,9 +33,6 @@ use crate::task::driver::{MachineHost, drive};
 use crate::task::events::EventSender;
 use crate::task::warn_limited;
 use crate::{observer, watch};
-
-/// The capacity of the worker's event queue. Readers wait while it is full.
-const EVENTS_MAX: usize = 256;
 
 /// The parameters of a consumer's worker.
 pub(super) struct ConsumerWorkerParams {
@@ -60,7 +56,7 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
     let tasks = streams.tasks();
     let connections = &streams.0.connections;
     let discovery = &streams.0.discovery;
-    let (events, queue) = mpsc::channel(EVENTS_MAX);
+    let (events, queue) = ConsumerQueue::new();
     if !start.subscribe.is_best_effort {
         let consumer = RegisteredConsumer {
             events: events.clone(),
@@ -130,15 +126,11 @@ pub(super) fn start(streams: &Streams, start: ConsumerWorkerParams) {
         answers: BTreeMap::new(),
         follow_ups: VecDeque::new(),
     };
-    let driver = tasks.clone();
-    let machine = start.machine;
-    tasks.spawn("consumer", async move {
-        drive(&driver, machine, worker, queue).await;
-    });
+    tasks.spawn("consumer", drive(tasks, start.machine, worker, queue));
 }
 
 /// Forwards catalog changes and the close signal to the worker.
-async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: mpsc::Sender<Event>) {
+async fn watch(close: CancellationToken, mut catalog: CatalogWatch, events: ConsumerQueue) {
     let mut event = Event::CatalogChanged;
     loop {
         let is_last = matches!(event, Event::Close);
@@ -163,7 +155,7 @@ struct ConsumerWorker {
     message_type: Option<MessageType>,
     inbox: Arc<ConsumerInbox>,
     app_events: EventSender<machine::Event>,
-    events: mpsc::Sender<Event>,
+    events: ConsumerQueue,
     attempts: BTreeMap<AttemptId, Arc<Subscription>>,
     /// The producers that the failure detector watches for this consumer.
     watches: BTreeMap<PeerId, Option<PeerWatch>>,
@@ -174,10 +166,10 @@ struct ConsumerWorker {
 
 impl MachineHost for ConsumerWorker {
     type Machine = ConsumerMachine;
-    type Event = Event;
+    type Event = Box<Event>;
 
-    fn input(&mut self, event: Event) -> Option<Input> {
-        match event {
+    fn input(&mut self, event: Box<Event>) -> Option<Input> {
+        match *event {
             Event::CatalogChanged => {
                 let touched = self.read_catalog();
                 Some(self.candidates.evaluate(touched))
@@ -346,7 +338,7 @@ impl ConsumerWorker {
             self.status.counters(peer).clone(),
         ));
         self.attempts.insert(attempt, subscription.clone());
-        let reader = SubscriptionReader {
+        let mut reader = SubscriptionReader {
             tasks: self.streams.tasks().clone(),
             receivers: self.streams.0.receivers.clone(),
             subscribe: self.subscribe.clone(),
@@ -358,7 +350,9 @@ impl ConsumerWorker {
             inbox: self.inbox.clone(),
             events: self.events.clone(),
         };
-        self.streams.tasks().spawn("stream reader", reader.run());
+        // A method that takes the reader by value would store it twice in its future.
+        let reading = async move { reader.run().await };
+        self.streams.tasks().spawn("stream reader", reading);
     }
 }
 
