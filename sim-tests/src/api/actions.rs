@@ -68,7 +68,7 @@ actions! {
     /// A call on the producer or on a consumer of a stream.
     StreamCall {
         Produce, Send, TrySend, SendMany, Pace, Burst, Flood, Close, DropProducer, Consume, Filter,
-        Replay, Tap, ReadSlowly, View, Stall, DropConsumer,
+        Replay, Tap, ReadSlowly, View, Stall, DropConsumer, ReadSteadily, SendBulk,
     }
 }
 

@@ -57,7 +57,8 @@ pub(super) fn actions_of(subject: Subject) -> Vec<StepAction> {
 /// are expensive to simulate, so they occur mostly in episodes.
 const fn share_of(action: StepAction) -> u64 {
     match action {
-        StepAction::Stream(StreamCall::Flood) | StepAction::Function(FunctionCall::Download) => 0,
+        StepAction::Stream(StreamCall::Flood | StreamCall::SendBulk | StreamCall::ReadSteadily)
+        | StepAction::Function(FunctionCall::Download) => 0,
         StepAction::Node(NodeAction::Pause | NodeAction::Repair)
         | StepAction::Stream(StreamCall::Stall | StreamCall::Burst)
         | StepAction::Function(FunctionCall::StreamSlowly | FunctionCall::CallLong) => 12,
@@ -96,7 +97,9 @@ pub(super) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
     if writer.dice.percent(60) {
         writer.random_steps(&enabled, 10);
     }
+    let has_default_sizes = setup.queue_limit.is_none() && setup.bandwidth.is_none();
     match is_stream {
+        true if has_default_sizes && writer.dice.percent(30) => writer.bulk_episode(),
         true => writer.stream_episode(),
         false => writer.call_episode(),
     }
@@ -194,6 +197,25 @@ impl StepWriter<'_> {
                     .cancel_after_ms = Some(delay);
             }
         }
+    }
+
+    /// Sends messages of one size to two equally slow consumers.
+    fn bulk_episode(&mut self) {
+        use StreamCall::{Filter, ReadSteadily, SendBulk};
+        self.steps.clear();
+        let node = self.node();
+        let far = self.other_node(node);
+        let anywhere = self.node();
+        let near = self.dice.pick(&[node, node, anywhere]);
+        // A node buffers more for a slow consumer if another one of its consumers has room.
+        if self.dice.percent(30) {
+            self.add_if(near, StepAction::Stream(Filter), Argument::is_idle_topic);
+        }
+        self.add_stream(near, &[ReadSteadily]);
+        self.add_stream(far, &[ReadSteadily]);
+        self.then_after(&[5_100]);
+        let fits = |it| ProducerSettings::of(it).is_default();
+        self.add_if(node, StepAction::Stream(SendBulk), fits);
     }
 
     fn stream_episode(&mut self) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use smalti_sim::sleep;
 
-use super::steps::{ConsumerKind, LagPolicy};
+use super::steps::{ConsumerKind, LagPolicy, processing_time};
 use crate::api::actions::{Argument, StreamCall};
 use crate::api::engine::{Completion, Script};
 use crate::api::journal::{Journal, Stamp};
@@ -54,7 +54,9 @@ impl Script {
             self.journal().time_out(violation.to_owned());
         }
         // The consumers still read their buffers, and the messages of dropped producers.
-        let quiet = Duration::from_millis(200) + 2 * self.run.setup.longest_round_trip();
+        let quiet = Duration::from_millis(200)
+            + 2 * self.run.setup.longest_round_trip()
+            + self.journal().longest_processing_time();
         loop {
             let arrivals = self.journal().arrivals();
             self.sleep(quiet).await;
@@ -69,6 +71,11 @@ impl Journal {
     fn has_stall(&self) -> bool {
         let mut survivors = self.streams.consumers.iter().filter(|it| self.survives(it));
         survivors.any(|it| it.stalls.iter().any(|stall| stall.until == Stamp::NEVER))
+    }
+
+    fn longest_processing_time(&self) -> Duration {
+        let messages = self.streams.producers.iter().flat_map(|it| &it.sent);
+        processing_time(messages.map(|it| it.padding).max().unwrap_or(0))
     }
 
     fn arrivals(&self) -> usize {

@@ -276,7 +276,7 @@ impl AppProcess {
             ConsumerKind::Replaying => builder.start(Start::Oldest),
             ConsumerKind::BestEffort => builder.best_effort(),
             ConsumerKind::Slow => builder.with_buffer_size(2),
-            ConsumerKind::Plain | ConsumerKind::View => builder,
+            ConsumerKind::Plain | ConsumerKind::Steady | ConsumerKind::View => builder,
         };
         if kind == ConsumerKind::View {
             let view = self.network.streams().view::<WorldMessage, _>().build()?;
@@ -324,12 +324,13 @@ impl ConsumerRecorder {
         argument: Argument,
         mut stalls: mpsc::UnboundedReceiver<Duration>,
     ) {
-        let is_slow = self.record(|record, _| record.kind == ConsumerKind::Slow);
+        let kind = self.record(|record, _| record.kind);
+        let pauses = matches!(kind, ConsumerKind::Slow | ConsumerKind::Steady);
         loop {
             let mut messages = Vec::new();
             let receive = async {
                 match argument.variant() {
-                    0 if !is_slow => drop(consumer.recv_many(&mut messages, 10).await),
+                    0 if !pauses => drop(consumer.recv_many(&mut messages, 10).await),
                     1 => messages.extend(consumer.recv_with_meta().await.map(|it| it.0)),
                     _ => messages.extend(consumer.recv().await),
                 }
@@ -349,9 +350,9 @@ impl ConsumerRecorder {
                 }
                 () = receive => {}
             }
-            if messages.is_empty() {
+            let Some(padding) = messages.first().map(|it| it.padding.len()) else {
                 return;
-            }
+            };
             for WorldMessage { producer, id, .. } in messages {
                 tracing::info!(consumer = self.index, producer, id, "message received");
                 self.record(|record, at| {
@@ -359,8 +360,10 @@ impl ConsumerRecorder {
                     arrivals.push(Arrival { id, at });
                 });
             }
-            if is_slow {
-                sleep(SLOW_READ).await;
+            match kind {
+                ConsumerKind::Slow => sleep(SLOW_READ).await,
+                ConsumerKind::Steady => sleep(steps::processing_time(padding)).await,
+                _ => {}
             }
         }
     }

@@ -25,7 +25,14 @@ const FIRST_MESSAGE: &str = "an older consumer received the first message of a n
 const DISCONNECTED: &str = "a consumer that was too far behind missed messages";
 const WAITED: &str = "a consumer received more than the producer's limit after a stall";
 const LOSS_REPORTED: &str = "`close` named the node of a consumer";
-pub(in crate::api) const COVERAGE: [&str; 4] = [FIRST_MESSAGE, DISCONNECTED, WAITED, LOSS_REPORTED];
+const EQUALLY_SLOW: &str = "equally slow consumers received more than the default limit";
+pub(in crate::api) const COVERAGE: [&str; 5] = [
+    FIRST_MESSAGE,
+    DISCONNECTED,
+    WAITED,
+    LOSS_REPORTED,
+    EQUALLY_SLOW,
+];
 
 /// A producer, a consumer, and the messages that have passed between them.
 pub(super) struct ObservedPair<'a> {
@@ -280,6 +287,9 @@ impl ObservedPair<'_> {
             let has_all = self.arrivals.len() == self.producer.sent.len();
             points.extend((has_all && !self.consumer.stalls.is_empty()).then_some(WAITED));
             points.extend((!gaps.is_empty()).then_some(DISCONNECTED));
+            let mut consumers = self.journal.streams.consumers.iter();
+            let has_equal = consumers.any(|it| self.is_equally_slow(it));
+            points.extend((has_all && has_equal).then_some(EQUALLY_SLOW));
         }
         Ok(excuse)
     }
@@ -377,6 +387,21 @@ impl ObservedPair<'_> {
         self.journal.setup.queue_limit.unwrap_or(QUEUE_LIMIT)
     }
 
+    /// Returns whether `other` reads the same messages at the same rate, with the default sizes.
+    fn is_equally_slow(&self, other: &ConsumerRecord) -> bool {
+        let setup = &self.journal.setup;
+        let is_steady = |it: &ConsumerRecord| {
+            it.kind == ConsumerKind::Steady
+                && it.stalls.is_empty()
+                && it.period.from.plus(DISCOVERY) <= self.producer.period.from
+        };
+        setup.queue_limit.is_none()
+            && setup.bandwidth.is_none()
+            && !std::ptr::eq(other, self.consumer)
+            && is_steady(self.consumer)
+            && is_steady(other)
+    }
+
     /// Returns whether the book's rules for slow consumers permit the loss of `ranks`.
     fn may_be_disconnected(&self, ranks: &Range<usize>) -> bool {
         let lifetime = self.producer.lifetime();
@@ -413,7 +438,7 @@ impl ObservedPair<'_> {
         let holds_back = others.any(|other| {
             let is_sent_to =
                 |it: &SentMessage| other.matches(it) && other.period.from < it.period.until;
-            behind.clone().any(is_sent_to)
+            !self.is_equally_slow(other) && behind.clone().any(is_sent_to)
         });
         let is_at_limit = holds_back && copies * volume(behind) >= self.queue_limit();
         let settings = self.producer.settings;

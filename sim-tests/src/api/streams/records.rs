@@ -120,7 +120,7 @@ impl ConsumerRecord {
 
     /// Returns whether the application has always read each message immediately.
     pub(super) fn is_prompt(&self) -> bool {
-        self.kind != ConsumerKind::Slow && self.stalls.is_empty()
+        !matches!(self.kind, ConsumerKind::Slow | ConsumerKind::Steady) && self.stalls.is_empty()
     }
 }
 

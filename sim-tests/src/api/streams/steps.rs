@@ -4,6 +4,15 @@ use std::time::Duration;
 
 use crate::api::actions::{Argument, StreamCall};
 
+/// The bytes per second that a [steady](ConsumerKind::Steady) consumer processes.
+const STEADY_RATE: u64 = 5_000_000;
+/// The sizes of the messages of a bulk transfer in bytes.
+const BULK_SIZES: [usize; 8] = [
+    100, 500, 2_000, 30_000, 100_000, 1_000_000, 5_000_000, 16_000_000,
+];
+/// A number of bytes that exceeds the default limit of a producer's queues.
+const BULK_LEN: usize = 72_000_000;
+
 /// The way in which a producer treats a consumer that falls behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::api) enum LagPolicy {
@@ -52,6 +61,8 @@ pub(in crate::api) enum ConsumerKind {
     BestEffort,
     /// Has a buffer of two messages, and pauses after each message.
     Slow,
+    /// Has the default buffer, and takes the [`processing_time`] for each message.
+    Steady,
     View,
 }
 
@@ -64,6 +75,7 @@ impl ConsumerKind {
             StreamCall::Replay => Self::Replaying,
             StreamCall::Tap => Self::BestEffort,
             StreamCall::ReadSlowly => Self::Slow,
+            StreamCall::ReadSteadily => Self::Steady,
             StreamCall::View => Self::View,
             _ => return None,
         })
@@ -127,9 +139,24 @@ impl MessageSeries {
                 interval: Duration::from_millis(30 * u64::from(argument.key())),
                 ..single
             },
+            StreamCall::SendBulk => {
+                let padding = argument.choose(BULK_SIZES);
+                // Small messages would take too long to simulate until they reach the limit.
+                let count = Some(BULK_LEN / padding + 3).filter(|count| *count < 1_000);
+                Self {
+                    count: count.unwrap_or(100),
+                    padding,
+                    ..single
+                }
+            }
             _ => return None,
         })
     }
+}
+
+/// Returns the time that a steady consumer takes for a message with this `padding`.
+pub(super) const fn processing_time(padding: usize) -> Duration {
+    Duration::from_micros(padding as u64 * 1_000_000 / STEADY_RATE)
 }
 
 /// Returns the time for which a consumer stops reading.
