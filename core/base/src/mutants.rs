@@ -323,6 +323,7 @@ mutants! {
     SoleSlowConsumerDropped: "a slow consumer is disconnected only if it holds back another one",
     StoppedSoleConsumerDropped: "a stopped consumer remains if the producer cannot send without it",
     LostConsumerIgnored: "`close` fails if a consumer has not acknowledged the end of the stream",
+    OnlineWithoutConsumer: "a producer that needs a consumer is offline as soon as the last one has left",
     UnsyncedCatalogTrusted: "a new producer waits until its node has synced its catalog",
     InterruptedInvitationFails: "a new producer invites a node again after the close of an idle connection",
     EarlierRunNotDrained: "a consumer's backlog does not delay the next producer of the same node",

@@ -17,12 +17,12 @@ use smalti_base::time::WallTime;
 use smalti_base::value::DecodeError;
 use smalti_discovery::{OneOrMany, PeerInfo};
 use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::capacity::Capacity;
 use smalti_messaging::streams::consumer::{Config, ConsumerMachine, Event};
 use smalti_messaging::streams::history::{Position, Start};
 use smalti_messaging::streams::{Backoff, ConsumerNumber, Criteria, Subscribe};
 use tokio_util::sync::CancellationToken;
 
-use super::capacity::Capacity;
 use super::condition::StreamConditions;
 use super::consumer_worker;
 use super::error::TryRecvError;
@@ -814,7 +814,9 @@ impl Streams {
         let schema = D::schema();
         let stream = settings.stream.unwrap_or_else(D::stream_id);
         let app_events = EventSender::new(BACKLOG);
-        let capacity = settings.capacity.varied(self.0.tasks.runtime().variation());
+        let capacity = settings
+            .capacity
+            .varied(self.0.tasks.runtime().variation().queue_len);
         let mut parts = self.consumer_parts(stream, capacity, app_events.downgrade());
         if let Start::After(position) = &settings.config.start {
             parts.position = position.clone();

@@ -2,9 +2,9 @@
 
 use smalti_base::error::Error;
 use smalti_messaging::datum::EncodeError;
+use smalti_messaging::streams::producer::PushError;
 use smalti_messaging::streams::segment::DATUM_LEN_MAX;
 
-use super::fanout::PushError;
 use crate::task::stopped::Stopped;
 
 /// An error from [`Producer::try_send`](super::Producer::try_send), which contains the unsent

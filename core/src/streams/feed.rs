@@ -8,12 +8,12 @@ use std::sync::Arc;
 use smalti_base::id::{PeerId, StreamId};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerPosition;
+use smalti_messaging::streams::capacity::Capacity;
 use smalti_messaging::streams::consumer::{AttemptId, Event};
 use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
 use tokio_util::sync::CancellationToken;
 
-use super::capacity::Capacity;
 use super::consumer::Consumer;
 use super::handle::Streams;
 use super::inbox::{ConsumerInbox, Delivery};
@@ -60,7 +60,7 @@ impl Streams {
         skips_undecodable: bool,
     ) -> (Consumer<D>, ConsumerFeed) {
         let events = EventSender::new(BACKLOG);
-        let capacity = Capacity::default().varied(self.0.tasks.runtime().variation());
+        let capacity = Capacity::default().varied(self.0.tasks.runtime().variation().queue_len);
         let mut parts = self.consumer_parts(stream, capacity, events.downgrade());
         parts.position = position;
         parts.skips_undecodable = skips_undecodable;

@@ -16,12 +16,13 @@ use smalti_base::id::Digest;
 use smalti_base::time::{Duration, Instant};
 use smalti_base::value;
 use smalti_messaging::datum::Datum;
+use smalti_messaging::streams::history::UnfoldedBatch;
 use smalti_messaging::streams::producer::SubscriptionId;
 use smalti_messaging::streams::segment::segments;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::fanout::Fanout;
+use super::fanout::{Fanout, FanoutMachine};
 use crate::runtime::{Runtime, run_blocking};
 
 /// The maximum size in bytes of an encoded state.
@@ -150,9 +151,8 @@ pub(super) struct Folding {
 
 struct FoldingInner {
     state: Box<dyn ErasedFold>,
-    /// The most recent snapshot and its creation time, for views that subscribe at about the same
-    /// time.
-    encoded: Option<(Instant, EncodedFoldState)>,
+    /// The most recent snapshot, for views that subscribe at about the same time.
+    encoded: Option<EncodedFoldState>,
 }
 
 #[derive(Clone)]
@@ -160,6 +160,7 @@ struct EncodedFoldState {
     state: Bytes,
     /// The sequence number of the first message that the state does not include.
     next: u64,
+    created_at: Instant,
 }
 
 /// A snapshot that is being sent to a view.
@@ -189,7 +190,7 @@ impl Folding {
         runtime: Arc<dyn Runtime>,
         retire: CancellationToken,
     ) {
-        while poll_fn(|cx| fanout.poll_backlog(cx)).await {
+        while poll_fn(|cx| fanout.update(|it| it.poll_unfolded(cx.waker()))).await {
             let pause = runtime.sleep_until(runtime.now() + INTERVAL, "fold batch delay");
             crate::select! {
                 () = retire.cancelled() => {},
@@ -201,7 +202,7 @@ impl Folding {
             if folded.await != Some(true) {
                 // The application's fold has failed, which has already been reported. The stream
                 // continues without it.
-                fanout.detach_fold();
+                fanout.update(FanoutMachine::detach_fold);
                 return;
             }
         }
@@ -229,10 +230,10 @@ impl Folding {
         let now = runtime.now();
         let taking = run_blocking(runtime, "encode a state", move || {
             let encoded = self.encoded(&fanout, now)?;
-            fanout.read_up_to(id, encoded.next);
+            fanout.update(|it| it.skip_to(id, encoded.next));
             Some(encoded)
         });
-        let EncodedFoldState { state, next } = taking.await.flatten()?;
+        let EncodedFoldState { state, next, .. } = taking.await.flatten()?;
         Some(FoldSnapshot {
             state,
             next,
@@ -242,16 +243,20 @@ impl Folding {
 
     fn encoded(&self, fanout: &Fanout, now: Instant) -> Option<EncodedFoldState> {
         let mut inner = self.inner.lock().ok()?;
-        if let Some((at, encoded)) = &inner.encoded
-            && now.since(*at) < SNAPSHOT_TTL
-            && fanout.has_from(encoded.next)
+        if let Some(encoded) = &inner.encoded
+            && now.since(encoded.created_at) < SNAPSHOT_TTL
+            && fanout.read(|it| it.history().is_some_and(|it| it.has_from(encoded.next)))
         {
             return Some(encoded.clone());
         }
         let next = catch_up(&mut *inner.state, fanout)?;
         let state = inner.state.encode()?;
-        let encoded = EncodedFoldState { state, next };
-        inner.encoded = Some((now, encoded.clone()));
+        let encoded = EncodedFoldState {
+            state,
+            next,
+            created_at: now,
+        };
+        inner.encoded = Some(encoded.clone());
         Some(encoded)
     }
 }
@@ -260,20 +265,20 @@ impl Folding {
 /// call does not try to catch up with later messages, so it returns even if the producer keeps
 /// sending.
 fn catch_up(state: &mut dyn ErasedFold, fanout: &Fanout) -> Option<u64> {
-    let until = fanout.next();
+    let until = fanout.read(FanoutMachine::next_sequence);
     let mut folded = 0;
     loop {
-        let (frames, end) = fanout.take_backlog(BATCH_LEN)?;
-        if frames.is_empty() || folded >= until {
+        let UnfoldedBatch { chunks, end } = fanout.update(|it| it.take_unfolded(BATCH_LEN))?;
+        if chunks.is_empty() || folded >= until {
             // A batch that was taken but not marked as processed is returned again next time.
-            return Some(if frames.is_empty() { end } else { folded });
+            return Some(if chunks.is_empty() { end } else { folded });
         }
-        for mut segment in segments(frames.into_iter().flatten()) {
+        for mut segment in segments(chunks) {
             while let Some((_, message)) = segment.take() {
                 state.fold(message)?;
             }
         }
-        fanout.mark_processed(end);
+        fanout.update(|it| it.mark_folded(end));
         folded = end;
     }
 }

@@ -23,14 +23,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::invitations::ConsumerRegistry;
 use super::json::Json;
-use super::request::{Event, SubscriptionRequest};
+use super::request::{Event, IncomingRequest};
 use super::shared::ProducerGuard;
 use super::shared_receiver::SharedReceivers;
 use super::shared_sender::serve;
 use crate::connections::link::{Access, Protocol};
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
-use crate::meters::{Direction, StreamMeters, StreamMetrics};
+use crate::meters::{Direction, Retained, StreamMeters, StreamMetrics};
 use crate::task::{Tasks, warn_limited};
 use crate::tickets::{Gate, Gates};
 
@@ -210,7 +210,12 @@ impl Streams {
                 && let Some(registered) = registry.producers.get(&stream.stream)
                 && let Some(handle) = registered.handle.upgrade()
             {
-                stream.retained = handle.core.fanout.retained();
+                stream.retained = handle.core.fanout.read(|machine| {
+                    machine.history().map(|history| Retained {
+                        messages: history.messages(),
+                        bytes: history.bytes(),
+                    })
+                });
             }
         }
         streams
@@ -232,7 +237,7 @@ impl Streams {
     /// the admission of the same node has last timed out.
     pub(super) async fn answer(
         &self,
-        request: SubscriptionRequest,
+        request: IncomingRequest,
         tickets: Option<EntryVersion>,
         timed_out: &mut Option<Option<EntryVersion>>,
     ) {
@@ -261,7 +266,7 @@ impl Streams {
         {
             *timed_out = Some(tickets);
         }
-        let event = Event::SubscriptionRequest(Box::new(request));
+        let event = Event::IncomingRequest(Box::new(request));
         if produced.requests.send(event).await.is_err() {
             channel.refuse(SubscriptionRefusal::ShuttingDown);
         }

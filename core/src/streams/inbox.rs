@@ -11,11 +11,11 @@ use std::task::{Context, Poll, Waker};
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_messaging::streams::ProducerPosition;
+use smalti_messaging::streams::capacity::{BYTES_MAX, Capacity};
 use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
 
-use super::capacity::{BYTES_MAX, Capacity};
 use super::subscription::Subscription;
 
 /// The memory overhead in bytes of a segment, including an empty one.

@@ -50,7 +50,6 @@
 // the application receives it. Each queue is bounded, and a full queue blocks the stage before it,
 // so backpressure propagates from the receiving application to the producer.
 
-mod capacity;
 mod condition;
 mod consumer;
 mod consumer_worker;

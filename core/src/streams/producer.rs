@@ -16,24 +16,22 @@ use smalti_consensus::entries::Retention;
 use smalti_discovery::{LocalChange, PeerInfo, STREAMS_MAX, StreamInfo};
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::ProducerInstance;
+use smalti_messaging::streams::capacity::Capacity;
 use smalti_messaging::streams::history::HistoryLimits;
-use smalti_messaging::streams::producer::{Config, Event, ProducerMachine};
-use smalti_messaging::streams::slow_consumers::{QUEUE_LIMIT, RuleConfig};
+use smalti_messaging::streams::producer::{Config, Event, HandleId, Input, PushError, SendMode};
 
-use super::capacity::Capacity;
 use super::condition::StreamConditions;
 use super::error::{TrySendError, send_error};
-use super::fanout::PushError;
+use super::fanout::FanoutMachine;
 use super::folding::{Fold, Folding};
 use super::handle::{Admission, RegisteredProducer, Streams, compared_type, name};
-use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, selects};
+use super::shared::{ProducerCore, ProducerCoreConfig, ProducerGuard, segment_len, selects};
 use super::subscription_table::{Stats, SubscriptionTable};
 use super::undelivered::UndeliveredSink;
 use super::{producer_worker, undelivered};
 use crate::discovery::{PeerCondition, PeerPredicate};
 use crate::meters::Direction;
 use crate::observer;
-use crate::runtime::TimeSource;
 use crate::task::events::{BACKLOG, EventSender, Events, WeakEventSender};
 use crate::task::stopped::Stopped;
 use crate::tickets::{TicketValidator, Validators};
@@ -78,12 +76,10 @@ pub struct Producer<D> {
     core: Arc<ProducerCore>,
     /// Keeps the producer open. `None` after this handle has been closed.
     handle: Option<Arc<ProducerGuard>>,
-    /// The id of this handle among the blocked senders.
-    sender: u64,
+    id: HandleId,
     /// The number of sends since this handle last yielded.
     ready: AtomicU32,
-    /// The next sequence number at the close, while this handle counts in
-    /// [`ProducerCore::closing`].
+    /// The next sequence number at the close, while this handle waits for the result.
     closed_at: Option<u64>,
     message: PhantomData<fn(D)>,
 }
@@ -92,7 +88,7 @@ impl<D: Datum> Producer<D> {
     fn new(handle: Arc<ProducerGuard>) -> Self {
         let core = handle.core.clone();
         Self {
-            sender: core.senders.fetch_add(1, Ordering::Relaxed),
+            id: core.handle_id(),
             core,
             handle: Some(handle),
             closed_at: None,
@@ -126,16 +122,12 @@ impl<D: Datum> Producer<D> {
     /// ```
     pub async fn send(&self, message: D) -> Result<(), Error> {
         poll_fn(|cx| self.poll_turn(cx)).await?;
-        let mut pushed = if self.core.fanout.is_held() {
-            Err(PushError::Offline)
-        } else {
-            self.push(&message, false)
-        };
+        let mut pushed = self.push(&message, SendMode::CanWait);
         if matches!(pushed, Err(PushError::Offline | PushError::Full)) {
             // A handle stores one waker, so each waiting call uses its own clone.
             let waiter = self.clone();
             let room = poll_fn(|cx| waiter.poll_room(cx)).await;
-            pushed = room.and_then(|()| self.push(&message, true));
+            pushed = room.and_then(|()| self.push(&message, SendMode::HasWaited));
         }
         self.count_sends(true, 1);
         pushed.map_err(|error| send_error(error, || self.close_reason()))
@@ -164,16 +156,17 @@ impl<D: Datum> Producer<D> {
         if self.handle.is_none() {
             return Err(TrySendError::Closed(message, Stopped::Closed));
         }
-        self.push(&message, false).map_err(|error| match error {
-            PushError::Offline => TrySendError::Offline(message),
-            PushError::Full => TrySendError::Full(message),
-            PushError::Closed => TrySendError::Closed(message, self.close_reason()),
-            PushError::Encode(error) => TrySendError::Encode { message, error },
-            PushError::TooLarge(error) => TrySendError::TooLarge {
-                message,
-                len: error.len,
-            },
-        })
+        self.push(&message, SendMode::CannotWait)
+            .map_err(|error| match error {
+                PushError::Offline => TrySendError::Offline(message),
+                PushError::Full => TrySendError::Full(message),
+                PushError::Closed => TrySendError::Closed(message, self.close_reason()),
+                PushError::Encode(error) => TrySendError::Encode { message, error },
+                PushError::TooLarge(error) => TrySendError::TooLarge {
+                    message,
+                    len: error.len,
+                },
+            })
     }
 
     /// Sends all `messages` in order, and waits while the producer is offline or its queue is full.
@@ -206,22 +199,22 @@ impl<D: Datum> Producer<D> {
                 return Ok(());
             }
             let mut batch = batch.into_iter();
-            poll_fn(|cx| self.poll_send_many(cx, waiter.sender, &mut batch)).await?;
+            poll_fn(|cx| self.poll_send_many(cx, waiter.id, &mut batch)).await?;
         }
     }
 
     fn poll_send_many(
         &self,
         cx: &Context<'_>,
-        sender: u64,
+        waiter: HandleId,
         messages: &mut vec::IntoIter<D>,
     ) -> Poll<Result<(), Error>> {
         ready!(self.poll_turn(cx))?;
         let core = &self.core;
-        let wall = || TimeSource::wall(&*core.runtime);
-        let sent = core
-            .fanout
-            .poll_push_many(cx, sender, messages, wall, || core.runtime.now());
+        let encode = |message: &D, out: &mut _| core.encoder.encode(message, out);
+        let sent = core.fanout.update(|machine| {
+            machine.poll_push_many(waiter, cx.waker(), messages, encode, &core.tasks)
+        });
         self.count_sends(sent.is_ready(), SEND_BATCH_LEN as u32);
         if matches!(sent, Poll::Ready(Ok(()))) {
             observer::report(observer::Event::Sent(self.core.stream));
@@ -232,14 +225,14 @@ impl<D: Datum> Producer<D> {
     fn poll_room(&self, cx: &Context<'_>) -> Poll<Result<(), PushError>> {
         let core = &self.core;
         core.fanout
-            .poll_room(cx, self.sender, || core.runtime.now())
+            .update(|machine| machine.poll_room(self.id, cx.waker(), &core.tasks))
     }
 
-    fn push(&self, message: &D, force: bool) -> Result<(), PushError> {
-        let runtime = &self.core.runtime;
-        self.core
-            .fanout
-            .push(message, force, || TimeSource::wall(&**runtime))?;
+    fn push(&self, message: &D, mode: SendMode) -> Result<(), PushError> {
+        let core = &self.core;
+        let encode = |message: &D, out: &mut _| core.encoder.encode(message, out);
+        core.fanout
+            .update(|machine| machine.push(message, mode, encode, &core.tasks))?;
         observer::report(observer::Event::Sent(self.core.stream));
         Ok(())
     }
@@ -248,7 +241,8 @@ impl<D: Datum> Producer<D> {
 impl<D> Producer<D> {
     fn end_closing(&mut self) {
         if self.closed_at.take().is_some() {
-            self.core.closing.fetch_sub(1, Ordering::Release);
+            let now = self.core.tasks.runtime().now();
+            self.core.fanout.update(|machine| machine.end_close(now));
             self.core.fanout.worker.notify_one();
         }
     }
@@ -301,7 +295,7 @@ impl<D> Producer<D> {
     /// Returns the state and counters of each subscription.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.core.table.get().stats(self.core.runtime.now())
+        self.core.table.get().stats(self.core.tasks.runtime().now())
     }
 
     /// Returns the nodes of the subscribed consumers. A node appears once for each of its
@@ -346,7 +340,7 @@ impl<D: Datum> Sink<D> for Producer<D> {
         }
         // Other handles may have filled the queue since `poll_ready`, so the queue can exceed its
         // capacity by one message per handle.
-        self.push(&message, true)
+        self.push(&message, SendMode::HasWaited)
             .map_err(|error| send_error(error, || self.close_reason()))
     }
 
@@ -369,17 +363,16 @@ impl<D: Datum> Sink<D> for Producer<D> {
     /// arrived, because an acknowledgement can be lost.
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.handle.is_some() {
-            // The worker must see this count as soon as the last handle is gone.
-            self.core.closing.fetch_add(1, Ordering::Release);
-            self.closed_at = Some(self.core.fanout.next());
+            // The state machine must know of the wait before the last handle is gone.
+            self.closed_at = Some(self.core.fanout.update(FanoutMachine::begin_close));
             self.handle = None;
         }
         let core = &self.core;
-        let mut result = Ok(());
-        let end = self.closed_at.unwrap_or_default();
-        if core.retire.is_cancelled() || core.fanout.poll_taken(cx, self.sender, end).is_pending() {
-            result = ready!(core.fanout.poll_result(cx, self.sender));
-        }
+        let end = (!core.retire.is_cancelled()).then(|| self.closed_at.unwrap_or_default());
+        let result = ready!(
+            core.fanout
+                .update(|it| it.poll_close(self.id, cx.waker(), end))
+        );
         self.end_closing();
         Poll::Ready(result.map_err(|loss| {
             let stream = self.core.stream.label();
@@ -397,7 +390,7 @@ impl<D> Clone for Producer<D> {
             core: self.core.clone(),
             handle: self.handle.clone(),
             closed_at: None,
-            sender: self.core.senders.fetch_add(1, Ordering::Relaxed),
+            id: self.core.handle_id(),
             ready: AtomicU32::new(0),
             message: PhantomData,
         }
@@ -407,7 +400,7 @@ impl<D> Clone for Producer<D> {
 impl<D> Drop for Producer<D> {
     fn drop(&mut self) {
         self.end_closing();
-        self.core.fanout.remove_sender(self.sender);
+        self.core.fanout.update(|it| it.remove_handle(self.id));
     }
 }
 
@@ -448,8 +441,6 @@ impl<D> fmt::Debug for ProducerBuilder<D> {
 
 struct ProducerSettings<D> {
     stream: Option<StreamId>,
-    capacity: Capacity,
-    queue_limit: usize,
     predicates: Vec<PeerPredicate>,
     validators: Validators,
     /// The configured condition. The default depends on whether there is a history.
@@ -457,7 +448,6 @@ struct ProducerSettings<D> {
     config: Config,
     max_egress: Option<u64>,
     undelivered: Option<UndeliveredSink<D>>,
-    history: Option<HistoryLimits>,
     folding: Option<Folding>,
 }
 
@@ -465,15 +455,12 @@ impl<D: Datum> ProducerBuilder<D> {
     fn new(streams: Streams) -> Self {
         let settings = ProducerSettings {
             stream: None,
-            capacity: Capacity::default(),
-            queue_limit: QUEUE_LIMIT,
             predicates: Vec::new(),
             validators: Validators::default(),
             online_when: None,
             config: Config::default(),
             max_egress: None,
             undelivered: None,
-            history: None,
             folding: None,
         };
         Self { streams, settings }
@@ -609,7 +596,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// messages or 1 MiB, whichever is larger. Regardless of this setting, a buffer is full at a
     /// quarter of the [queue limit](Self::with_queue_limit).
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
-        self.settings.capacity = Capacity::of(messages);
+        self.settings.config.capacity = Capacity::of(messages);
         self
     }
 
@@ -628,7 +615,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// # Ok(()) }
     /// ```
     pub const fn with_queue_limit(mut self, bytes: usize) -> Self {
-        self.settings.queue_limit = bytes;
+        self.settings.config.queue_limit = bytes;
         self
     }
 
@@ -682,7 +669,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// ```
     pub fn with_history(mut self, retention: Retention) -> Self {
         let default = HistoryLimits::last(retention.messages.unwrap_or(u64::MAX));
-        self.settings.history = Some(HistoryLimits {
+        self.settings.config.history = Some(HistoryLimits {
             age: retention.age.unwrap_or(default.age),
             bytes: retention.bytes.unwrap_or(default.bytes),
             ..default
@@ -858,7 +845,7 @@ impl Streams {
             return Err(ProducerError::NoEgress);
         }
         // A fold requires a history, because a view also receives the messages after its snapshot.
-        let history = settings.history.or_else(|| {
+        let history = settings.config.history.clone().or_else(|| {
             settings
                 .folding
                 .is_some()
@@ -904,20 +891,25 @@ impl Streams {
         let invites = history.is_none();
         let online_when =
             (settings.online_when).unwrap_or_else(|| PeerCondition::default().minimum_of(minimum));
-        let rule = RuleConfig {
-            limit: settings.queue_limit,
-            disconnect_lagging: settings.config.disconnect_lagging,
+        let tasks = &self.0.tasks;
+        let config = Config {
+            message_type: compared_type::<D>(settings.stream),
+            capacity: (settings.config.capacity).varied(tasks.runtime().variation().queue_len),
+            segment_len: segment_len(settings.max_egress),
             needs_consumer: !online_when.is_met(&SubscriptionTable::default()),
+            awaits_consumers: invites,
+            history,
+            has_fold: settings.folding.is_some(),
+            collects_undelivered: settings.undelivered.is_some(),
+            ..settings.config
         };
+        let instance = ProducerInstance::from_bytes(tasks.runtime().seed("producer"));
         let app_events = EventSender::new(BACKLOG);
         let core = self.core(
             stream,
-            &ProducerCoreConfig {
-                capacity: settings.capacity.varied(self.0.tasks.runtime().variation()),
-                rule,
+            ProducerCoreConfig {
+                machine: FanoutMachine::new(config, instance, tasks),
                 max_egress: settings.max_egress,
-                collects_undelivered: settings.undelivered.is_some(),
-                history,
                 folding: settings.folding.map(Arc::new),
                 selects: selects::<D>,
                 schema,
@@ -925,36 +917,27 @@ impl Streams {
             app_events.downgrade(),
         );
         if let Some(sink) = settings.undelivered {
-            let forwarding = undelivered::forward(core.clone(), self.0.tasks.clone(), sink);
-            self.0
-                .tasks
-                .spawn("forward undelivered messages", forwarding);
+            let forwarding = undelivered::forward(core.clone(), sink);
+            tasks.spawn("forward undelivered messages", forwarding);
         }
-        let instance = ProducerInstance::from_bytes(self.0.tasks.runtime().seed("producer"));
         if let Some(folding) = &core.folding {
             let folding = folding.clone().run(
                 core.fanout.clone(),
-                core.runtime.clone(),
+                tasks.runtime().clone(),
                 core.retire.clone(),
             );
             self.0.tasks.spawn("fold messages", folding);
         }
         let name = name::<D>(stream);
-        let config = Config {
-            message_type: compared_type::<D>(settings.stream),
-            ..settings.config
-        };
         let admission = Admission {
             gate: self.0.gates.open(&*name, settings.validators),
             reads_entries: !settings.predicates.is_empty(),
         };
         let (requests, worker) = producer_worker::start(
-            &self.0.tasks,
             &self.0.discovery,
             producer_worker::ProducerWorkerParams {
                 core: core.clone(),
                 app_events,
-                machine: ProducerMachine::new(config, instance),
                 predicates: settings.predicates,
                 gate: admission.gate.clone(),
                 online_when,
@@ -986,28 +969,28 @@ impl Streams {
     fn core(
         &self,
         stream: StreamId,
-        queue: &ProducerCoreConfig,
+        config: ProducerCoreConfig,
         events: WeakEventSender<Event>,
     ) -> Arc<ProducerCore> {
-        let runtime = self.0.tasks.runtime().clone();
+        let tasks = self.0.tasks.clone();
         let retire = self.0.shutdown.child_token();
-        Arc::new(ProducerCore::new(stream, queue, runtime, retire, events))
+        Arc::new(ProducerCore::new(stream, config, tasks, retire, events))
     }
 
     fn ended_producer<D: Datum>(&self, reason: Stopped) -> Producer<D> {
+        let tasks = &self.0.tasks;
+        let instance = ProducerInstance::from_bytes([0; 32]);
+        let mut machine = FanoutMachine::new(Config::default(), instance, tasks);
+        machine.handle(Input::Cancel, tasks);
+        machine.set_result(Ok(()));
         let empty_config = ProducerCoreConfig {
-            capacity: Capacity::of(0),
-            rule: RuleConfig::default(),
+            machine,
             max_egress: None,
-            collects_undelivered: false,
-            history: None,
             folding: None,
             selects: selects::<D>,
             schema: D::schema(),
         };
-        let core = self.core(D::stream_id(), &empty_config, WeakEventSender::ended());
-        core.fanout.close();
-        core.fanout.set_result(Ok(()));
+        let core = self.core(D::stream_id(), empty_config, WeakEventSender::ended());
         core.table.end(reason);
         Producer::new(ProducerGuard::new(core, &self.0.tasks))
     }

@@ -1,24 +1,24 @@
-//! The task that drives a producer's state machine and spawns a writer for each subscription.
+//! The task that executes the outputs of a producer's state machine, and starts its writers.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use smalti_base::id::{PeerId, UniqueId};
-use smalti_base::time::{Duration, WallTime};
-use smalti_base::wire::CloseCode;
+use smalti_base::id::PeerId;
+use smalti_base::time::Duration;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::losses::{Loss, LossCause, SubscriptionStart};
-use smalti_messaging::streams::producer::{Input, Output, ProducerMachine, SubscriptionId};
-use smalti_messaging::streams::{Criteria, ProducerPosition, Reply, StartAt, producer as machine};
-use smalti_messaging::streams::{ProducerInstance, is_closing};
+use smalti_messaging::streams::losses::Loss;
+use smalti_messaging::streams::producer::{
+    self as machine, Acceptance, Input, Output, SubscriptionId, SubscriptionRequest,
+};
+use smalti_messaging::streams::{ProducerInstance, Reply, is_closing};
 use tokio::sync::mpsc;
 
-use super::fanout::QueueStatus;
+use super::fanout::{DrivenFanout, FanoutMachine};
 use super::handle::Streams;
-use super::request::{Event, SubscriptionRequest};
+use super::request::Event;
 use super::shared::{ProducerCore, stop_reason};
 use super::shared_sender::SendChannel;
 use super::subscription_table::{
@@ -26,13 +26,12 @@ use super::subscription_table::{
     entry,
 };
 use super::writer::{AcceptedSubscription, serve, wait};
-use crate::discovery::PeerCondition;
-use crate::discovery::{CatalogWatch, Discovery, PeerPredicate, satisfies};
+use crate::discovery::{CatalogWatch, Discovery, PeerCondition, PeerPredicate, satisfies};
 use crate::meters::StreamMeter;
-use crate::runtime::{TimeSource, oneshot};
+use crate::runtime::oneshot;
 use crate::task::driver::{MachineHost, drive};
 use crate::task::events::EventSender;
-use crate::task::{Tasks, warn_limited};
+use crate::task::warn_limited;
 use crate::tickets::Gate;
 
 /// The capacity of the worker's event queue. Subscription requests wait while it is full.
@@ -49,7 +48,6 @@ const SEND_WARNING_TIME: Duration = Duration::from_secs(10);
 pub(super) struct ProducerWorkerParams {
     pub(super) core: Arc<ProducerCore>,
     pub(super) app_events: EventSender<machine::Event>,
-    pub(super) machine: ProducerMachine,
     pub(super) predicates: Vec<PeerPredicate>,
     pub(super) gate: Option<Gate>,
     pub(super) online_when: PeerCondition,
@@ -63,7 +61,6 @@ pub(super) struct ProducerWorkerParams {
 
 /// Starts the helper tasks, and returns the event queue and the worker, which the caller spawns.
 pub(super) fn start(
-    tasks: &Tasks,
     discovery: &Discovery,
     start: ProducerWorkerParams,
 ) -> (mpsc::Sender<Event>, impl Future<Output = ()> + Send + use<>) {
@@ -71,7 +68,6 @@ pub(super) fn start(
     let ProducerWorkerParams {
         core,
         app_events,
-        machine,
         predicates,
         gate,
         online_when,
@@ -80,6 +76,7 @@ pub(super) fn start(
         streams,
         meter,
     } = start;
+    let tasks = core.tasks.clone();
     tasks.spawn(
         "producer catalog watch",
         watch(
@@ -103,23 +100,23 @@ pub(super) fn start(
     let mut table = SubscriptionTable::default();
     if let Some(instance) = invites_as {
         table.awaits_answer = true;
-        core.fanout.hold_senders();
         let waiting = streams.clone().wait_for_consumers(core.clone(), instance);
         let waiting = core.retire.clone().run_until_cancelled_owned(waiting);
         let events = events.clone();
         tasks.spawn("wait for consumers", async move {
-            if let Some(unanswered) = waiting.await {
+            if let Some(missing) = waiting.await {
                 // Sending fails only if the producer has ended.
-                let _ = events.send(Event::ConsumersAnswered(unanswered)).await;
+                let _ = events.send(Event::Input(Input::Answered { missing })).await;
             }
         });
     }
     let online = online_when.is_met(&table);
-    core.fanout.set_online(online);
-    let pauses = tasks.long_pauses();
-    core.fanout.watch_pauses(tasks.clone(), pauses);
-    let worker = ProducerWorker {
+    core.fanout.update(|machine| machine.set_online(online));
+    let machine = DrivenFanout {
+        fanout: core.fanout.clone(),
         tasks: tasks.clone(),
+    };
+    let worker = ProducerWorker {
         core,
         app_events,
         streams,
@@ -130,29 +127,19 @@ pub(super) fn start(
         online_when,
         catalog: discovery.catalog(),
         events: events.clone(),
-        requests: BTreeMap::new(),
         waiting: BTreeMap::new(),
-        live: BTreeMap::new(),
-        finishing: Vec::new(),
-        leaving: Vec::new(),
         next_id: 0,
         table,
         table_changed: true,
-        follow_ups: VecDeque::new(),
+        resumed: None,
         result: None,
-        pauses,
-        has_resumed: false,
         draining: false,
         ended: false,
     };
-    let driver = tasks.clone();
-    let running = async move {
-        drive(&driver, machine, worker, queue).await;
-    };
-    (events, running)
+    (events, drive(&tasks, machine, worker, queue))
 }
 
-/// Forwards catalog changes, the notices of the queue and the close signals to the worker.
+/// Forwards catalog changes, the notifications of other tasks and the close signals to the worker.
 async fn watch(
     core: Arc<ProducerCore>,
     mut catalog: CatalogWatch,
@@ -170,53 +157,55 @@ async fn watch(
             () = core.retire.cancelled() => {},
             () = serving => {},
             never = check_fields(&core) => match never {},
-            never = check_waits(&core, &events) => match never {},
+            never = check_waits(&core) => match never {},
         }
-        let _ = events.send(Event::Retire).await;
+        let _ = events.send(Event::Input(Input::Retire)).await;
         streams.0.shutdown.cancelled().await;
-        let _ = events.send(Event::Review).await;
+        let _ = events.send(Event::Input(Input::ShutDown)).await;
         streams.0.abort.cancelled().await;
-        let _ = events.send(Event::Abort).await;
+        let _ = events.send(Event::Input(Input::Abort)).await;
     };
-    let reviewing = async {
+    let forwarding = async {
         loop {
             core.fanout.worker.notified().await;
-            let _ = events.send(Event::Review).await;
+            let _ = events.send(Event::MachineChanged).await;
         }
     };
     crate::select! {
         () = events.closed() => {},
         () = stages => {},
-        () = reviewing => {},
+        () = forwarding => {},
     }
 }
 
-/// Reports each wait of the senders that lasts too long.
-async fn check_waits(
-    core: &ProducerCore,
-    events: &mpsc::Sender<Event>,
-) -> std::convert::Infallible {
+/// Logs a warning for each wait of the senders that lasts too long.
+async fn check_waits(core: &ProducerCore) -> Infallible {
     let mut known = None;
     loop {
-        let wait = poll_fn(|cx| core.fanout.poll_wait(cx, known)).await;
+        let wait = poll_fn(|cx| core.fanout.update(|it| it.poll_wait(cx.waker(), known))).await;
         known = Some(wait);
         let until = wait.since + SEND_WARNING_TIME;
-        core.runtime.sleep_until(until, "check senders").await;
-        if let Some(status) = core.fanout.reason_for(wait) {
-            // Sending fails only if the producer has ended.
-            let _ = events.send(Event::SendWaits(status)).await;
+        core.tasks
+            .runtime()
+            .sleep_until(until, "check senders")
+            .await;
+        if let Some(reason) = core.fanout.update(|it| it.reason_for(wait, &core.tasks)) {
+            let stream = core.stream.label();
+            warn_limited!(core.tasks, %stream, %reason, "a send has waited for 10 s");
         }
     }
 }
 
 /// Logs a warning for each field that the criteria of a consumer compare but the messages lack.
-async fn check_fields(core: &ProducerCore) -> std::convert::Infallible {
+async fn check_fields(core: &ProducerCore) -> Infallible {
+    let runtime = core.tasks.runtime();
     loop {
-        let lacking = poll_fn(|cx| core.fanout.poll_lacking_fields(cx)).await;
-        let until = TimeSource::now(&*core.runtime) + FIELD_CHECK_TIME;
-        core.runtime.sleep_until(until, "check fields").await;
+        let lacking =
+            poll_fn(|cx| core.fanout.update(|it| it.poll_lacking_fields(cx.waker()))).await;
+        let until = runtime.now() + FIELD_CHECK_TIME;
+        runtime.sleep_until(until, "check fields").await;
         for field in lacking {
-            if core.fanout.finish_field_check(&field) {
+            if core.fanout.update(|it| it.finish_field_check(&field)) {
                 tracing::warn!(
                     stream = %core.stream.label(),
                     ?field,
@@ -227,25 +216,7 @@ async fn check_fields(core: &ProducerCore) -> std::convert::Infallible {
     }
 }
 
-/// An accepted subscription.
-struct ActiveSubscription {
-    peer: PeerId,
-    is_best_effort: bool,
-    is_view: bool,
-    channel: Arc<SendChannel>,
-}
-
-/// The result of starting a subscription in the history.
-#[derive(Clone, Copy)]
-enum HistoryStart {
-    NotRequested,
-    Unavailable,
-    /// The subscription starts at this sequence number.
-    From(u64),
-}
-
 struct ProducerWorker {
-    tasks: Tasks,
     core: Arc<ProducerCore>,
     app_events: EventSender<machine::Event>,
     streams: Streams,
@@ -256,128 +227,82 @@ struct ProducerWorker {
     online_when: PeerCondition,
     catalog: Catalog,
     events: mpsc::Sender<Event>,
-    /// The requests that the state machine has neither accepted nor refused yet.
-    requests: BTreeMap<SubscriptionId, SubscriptionRequest>,
-    /// The tasks of the requests that are on the waiting list.
+    /// Wakes the task of each consumer on the waiting list.
     waiting: BTreeMap<SubscriptionId, oneshot::Sender<AcceptedSubscription>>,
-    live: BTreeMap<SubscriptionId, ActiveSubscription>,
-    /// The subscriptions that began a graceful close in this turn.
-    finishing: Vec<SubscriptionId>,
-    /// The subscriptions that ended in this turn and are still registered in the queue.
-    leaving: Vec<SubscriptionId>,
     next_id: u64,
+    /// The subscriptions as the application sees them, which is published at the end of a turn.
     table: SubscriptionTable,
     table_changed: bool,
-    follow_ups: VecDeque<Input>,
-    /// The result of `close`, which is reported at the end of the turn.
+    /// The response to [`Output::CheckConnections`].
+    resumed: Option<Input<Arc<SendChannel>>>,
+    /// The result of `close`, which is published at the end of the turn.
     result: Option<Result<(), Loss>>,
-    /// The number of the node's long pauses whose subscriptions have been removed.
-    pauses: u64,
-    /// Whether `pauses` has changed in this turn.
-    has_resumed: bool,
     draining: bool,
     ended: bool,
 }
 
 impl MachineHost for ProducerWorker {
-    type Machine = ProducerMachine;
+    type Machine = DrivenFanout;
     type Event = Event;
 
-    fn input(&mut self, event: Event) -> Option<Input> {
+    fn input(&mut self, event: Event) -> Option<Input<Arc<SendChannel>>> {
         match event {
-            Event::SubscriptionRequest(request) => {
-                let request = *request;
+            Event::IncomingRequest(request) => {
                 let id = SubscriptionId(self.next_id);
                 self.next_id += 1;
-                let input = Input::Subscribe {
+                Some(Input::Subscribe(Box::new(SubscriptionRequest {
                     id,
+                    is_authorized: self.accepts(&request.peer),
                     peer: request.peer,
-                    request: request.subscribe.clone(),
-                    message_type: request.message_type.clone(),
-                    accepted: self.accepts(&request.peer),
-                };
-                self.requests.insert(id, request);
+                    channel: request.channel,
+                    subscribe: request.subscribe,
+                    start_at: request.start_at,
+                    message_type: request.message_type,
+                })))
+            }
+            Event::Input(input) => {
+                match &input {
+                    Input::Ended(id) => drop(self.waiting.remove(id)),
+                    Input::Answered { .. } => {
+                        self.table.awaits_answer = false;
+                        self.table_changed = true;
+                    }
+                    _ => {}
+                }
                 Some(input)
             }
-            Event::Ended(id) => self.end(id, Input::Ended(id)),
-            Event::Lost(id) => self.end(id, Input::Lost(id)),
-            Event::Reported(id, report) => {
-                // A late report must not outlive its subscription.
-                self.live.get(&id)?;
-                self.core.fanout.record_report(id, report);
-                Some(Input::Reported(id, report))
-            }
-            Event::Leave(id) => Some(Input::Leave(id)),
             Event::Catalog(catalog) => {
                 let before = std::mem::replace(&mut self.catalog, catalog);
-                let touched = self.catalog.touched_since(&before);
+                let mut touched = self.catalog.touched_since(&before);
                 self.table_changed |= self.table.refresh(&self.catalog, &touched);
                 if self.predicates.is_empty() {
                     return None;
                 }
-                Some(self.evaluate_consumers(|peer| touched.contains(peer)))
+                let fanout = &self.core.fanout;
+                fanout.read(|machine| touched.retain(|peer| machine.has_peer(*peer)));
+                Some(self.rejected(touched))
             }
-            Event::TicketsChanged => Some(self.evaluate_consumers(|_| true)),
-            Event::Review => {
-                self.review();
-                self.review_pauses();
-                self.follow_ups.pop_front()
+            Event::TicketsChanged => {
+                Some(self.rejected(self.core.fanout.read(FanoutMachine::peers)))
             }
-            Event::SendWaits(status) => {
-                self.warn_of_wait(status);
-                None
-            }
-            Event::ConsumersAnswered(unanswered) => {
-                self.follow_ups
-                    .extend(unanswered.into_iter().map(Input::Unanswered));
-                self.table.awaits_answer = false;
-                self.table_changed = true;
-                self.core.fanout.release_senders();
-                self.follow_ups.pop_front()
-            }
-            Event::Retire => {
-                // The queue evicts no consumer once it is closed, so no notice is left behind.
-                self.core.fanout.close();
-                self.review();
-                self.follow_ups.push_back(Input::Retire);
-                self.follow_ups.pop_front()
-            }
-            Event::Abort => Some(Input::Abort),
+            Event::MachineChanged => None,
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn carry_out(&mut self, output: Output<Arc<SendChannel>>) {
         match output {
-            Output::Accept { id, instance } => self.accept(id, instance),
-            Output::Wait { id, max } => self.add_to_waiting_list(id, max),
-            Output::Finish(id) => {
-                // A leaving consumer receives no new messages, so it no longer counts as
-                // subscribed.
-                if let Some(live) = self.live.get(&id) {
-                    self.table.remove(&key(live.peer, id));
-                    self.table_changed = true;
-                    self.finishing.push(id);
-                }
-            }
-            Output::Refuse { id, refusal } => {
-                if let Some(request) = self.requests.remove(&id) {
-                    request.channel.refuse(refusal);
-                }
-                self.waiting.remove(&id);
-            }
-            Output::Disconnect { id, code } => {
-                if let Some(request) = self.requests.remove(&id) {
-                    request.channel.end(code);
-                }
-                if let Some(live) = self.live.remove(&id) {
-                    if code == CloseCode::STREAM_TOO_SLOW && !live.is_best_effort && !self.draining
-                    {
-                        self.warn_of_eviction(live.peer);
-                    }
-                    live.channel.end(code);
-                }
-                self.waiting.remove(&id);
-                self.leaving.push(id);
+            Output::Accept(acceptance) => self.accept(acceptance),
+            Output::Wait { id, channel, max } => self.add_to_waiting_list(id, channel, max),
+            Output::Refuse(channel, refusal) => channel.refuse(refusal),
+            Output::Disconnect(channel, code) => channel.end(code),
+            Output::Leaving { id, peer } => self.remove_row(id, peer),
+            Output::Evicted(peer) => self.warn_of_eviction(peer),
+            Output::CheckConnections => {
+                let pauses = self.core.tasks.long_pauses();
+                let fanout = &self.core.fanout;
+                let lost = fanout.read(|machine| machine.find_channels(|it| !it.is_connected()));
+                self.resumed = Some(Input::Resumed { pauses, lost });
+                self.table_changed = true;
             }
             Output::Drain => {
                 self.draining = true;
@@ -386,52 +311,22 @@ impl MachineHost for ProducerWorker {
             }
             Output::Closed(result) => self.result = Some(result),
             Output::Ended => self.ended = true,
-            Output::Event(event) => {
-                if let machine::Event::Unsubscribed { id, peer, .. } = &event {
-                    self.table.remove(&key(*peer, *id));
-                    self.table_changed = true;
-                }
-                if let machine::Event::Refused { peer, refusal } = &event
-                    && !is_closing(refusal)
-                {
-                    let stream = self.core.stream.label();
-                    let peer = peer.short();
-                    let reason = refusal;
-                    warn_limited!(self.tasks, %stream, %peer, %reason, "refused a consumer");
-                }
-                tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
-                self.app_events.send(event);
-            }
+            Output::Event(event) => self.emit(event),
         }
     }
 
-    fn follow_up(&mut self) -> Option<Input> {
-        self.follow_ups.pop_front()
+    fn follow_up(&mut self) -> Option<Input<Arc<SendChannel>>> {
+        self.resumed.take()
     }
 
-    fn end_turn(&mut self, _: &ProducerMachine) -> ControlFlow<()> {
+    fn end_turn(&mut self, _: &DrivenFanout) -> ControlFlow<()> {
         if std::mem::take(&mut self.table_changed) {
             let online = !self.draining && self.online_when.is_met(&self.table);
             self.table.set_online(online);
-            self.core.fanout.set_online(online);
+            self.core.fanout.update(|it| it.set_online(online));
             self.core.table.send_replace(self.table.clone());
         }
-        // Remove subscriptions from the queue only after updating the online status. Otherwise the
-        // queue could be online without a subscription, and a `Sink` would send messages that no
-        // consumer receives.
-        for id in self.finishing.drain(..) {
-            self.core.fanout.finish(id);
-        }
-        for id in self.leaving.drain(..) {
-            self.core.fanout.unsubscribe(id);
-        }
-        if std::mem::take(&mut self.has_resumed) {
-            let tasks = self.tasks.clone();
-            self.core.fanout.watch_pauses(tasks, self.pauses);
-        }
-        if let Some(result) = self.result.take() {
-            self.report(result);
-        }
+        self.publish_result();
         if self.ended {
             ControlFlow::Break(())
         } else {
@@ -441,70 +336,45 @@ impl MachineHost for ProducerWorker {
 }
 
 impl ProducerWorker {
-    /// Queues the notices of the queue, and whether a handle waits in `close`.
-    fn review(&mut self) {
-        let mut notices = self.core.fanout.take_notices();
-        // A view repairs a gap with a new snapshot.
-        notices.retain(|notice| match notice {
-            Input::HistoryExceeded(id) => self.live.get(id).is_some_and(|it| !it.is_view),
-            _ => true,
-        });
-        self.follow_ups.extend(notices);
-        let is_closing = self.core.closing.load(Ordering::Acquire) > 0;
-        self.follow_ups
-            .push_back(if is_closing && !self.streams.0.shutdown.is_cancelled() {
-                Input::Closing
-            } else {
-                Input::NotClosing
-            });
+    fn emit(&mut self, event: machine::Event) {
+        match &event {
+            machine::Event::Unsubscribed { id, peer, .. } => self.remove_row(*id, *peer),
+            machine::Event::Refused { peer, refusal } if !is_closing(refusal) => {
+                let stream = self.core.stream.label();
+                let peer = peer.short();
+                let reason = refusal;
+                warn_limited!(self.core.tasks, %stream, %peer, %reason, "refused a consumer");
+            }
+            _ => {}
+        }
+        tracing::debug!(stream = %self.core.stream.short(), ?event, "producer");
+        self.app_events.send(event);
     }
 
-    /// Removes the subscriptions whose connections a long pause has closed.
-    fn review_pauses(&mut self) {
-        let pauses = self.tasks.long_pauses();
-        if std::mem::replace(&mut self.pauses, pauses) == pauses {
+    fn remove_row(&mut self, id: SubscriptionId, peer: PeerId) {
+        self.table.remove(&key(peer, id));
+        self.table_changed = true;
+    }
+
+    /// Passes a new result of `close` to the handles, and logs a loss that none of them returns.
+    fn publish_result(&mut self) {
+        let Some(result) = self.result.take() else {
             return;
-        }
-        self.has_resumed = true;
-        let lost = self
-            .live
-            .iter()
-            .filter(|(_, it)| !it.channel.is_connected());
-        for id in Vec::from_iter(lost.map(|(id, _)| *id)) {
-            self.live.remove(&id);
-            self.leaving.push(id);
-            self.follow_ups.push_back(Input::Lost(id));
-        }
-    }
-
-    /// Removes a subscription whose channel has ended, and returns the next input.
-    fn end(&mut self, id: SubscriptionId, input: Input) -> Option<Input> {
-        // A gap must be known before the end that may complete the drain.
-        self.review();
-        self.requests.remove(&id);
-        self.waiting.remove(&id);
-        self.live.remove(&id);
-        self.leaving.push(id);
-        self.follow_ups.push_back(input);
-        self.follow_ups.pop_front()
-    }
-
-    /// Sets the result of `close`, and logs a loss that no handle will return.
-    fn report(&self, result: Result<(), Loss>) {
+        };
         if let Err(loss) = result
-            && self.core.closing.load(Ordering::Acquire) == 0
+            && !self.core.fanout.read(FanoutMachine::has_closing_handle)
         {
             let stream = self.core.stream.label();
-            warn_limited!(self.tasks, %stream, %loss, "the producer has ended with a loss");
+            warn_limited!(self.core.tasks, %stream, %loss, "the producer has ended with a loss");
         }
-        self.core.fanout.set_result(result);
+        self.core.fanout.update(|it| it.set_result(result));
     }
 
     fn warn_of_eviction(&self, peer: PeerId) {
         let stream = self.core.stream.label();
         let peer = peer.short();
         warn_limited!(
-            self.tasks,
+            self.core.tasks,
             %stream,
             %peer,
             "disconnected a slow consumer, which misses messages; use `with_history`, \
@@ -512,30 +382,10 @@ impl ProducerWorker {
         );
     }
 
-    fn warn_of_wait(&self, status: QueueStatus) {
-        let reason = match status {
-            QueueStatus::Closed => return,
-            QueueStatus::Free => "the known consumers have not subscribed yet".to_owned(),
-            QueueStatus::Offline if self.table.subscribed() == 0 => {
-                "the stream has no consumer".to_owned()
-            }
-            QueueStatus::Offline => "the condition of `online_when` is not met".to_owned(),
-            QueueStatus::Full(id) => match id.and_then(|id| self.live.get(&id)) {
-                Some(live) => format!("a consumer on node {} is not reading", live.peer.short()),
-                None => "the fold or the undelivered sink is behind".to_owned(),
-            },
-        };
-        let stream = self.core.stream.label();
-        warn_limited!(self.tasks, %stream, %reason, "a send has waited for 10 s");
-    }
-
-    /// Evaluates the predicates and tickets of the consumers whose node satisfies
-    /// `should_evaluate`.
-    fn evaluate_consumers(&self, should_evaluate: impl Fn(&PeerId) -> bool) -> Input {
-        let waiting = self.requests.values().map(|request| request.peer);
-        let peers = self.live.values().map(|live| live.peer).chain(waiting);
-        let peers: BTreeSet<PeerId> = peers.filter(|peer| should_evaluate(peer)).collect();
-        Input::PredicateResults(peers.iter().map(|it| (*it, self.accepts(it))).collect())
+    /// Evaluates the predicates and tickets of `peers`, without holding the lock.
+    fn rejected(&self, mut peers: BTreeSet<PeerId>) -> Input<Arc<SendChannel>> {
+        peers.retain(|peer| !self.accepts(peer));
+        Input::Rejected(peers)
     }
 
     fn accepts(&self, peer: &PeerId) -> bool {
@@ -545,115 +395,50 @@ impl ProducerWorker {
         self.predicates.is_empty() || satisfies(&self.catalog, peer, &self.predicates)
     }
 
-    fn accept(&mut self, id: SubscriptionId, instance: UniqueId) {
-        let Some(SubscriptionRequest {
-            peer,
-            subscribe,
-            start_at,
-            channel,
-            ..
-        }) = self.requests.remove(&id)
-        else {
-            return;
-        };
-        channel.admit();
+    fn accept(&mut self, acceptance: Acceptance<Arc<SendChannel>>) {
+        let Acceptance { id, peer, .. } = acceptance;
+        acceptance.channel.admit();
         let counters = Arc::new(SubscriptionCounters::new(self.meter.clone()));
-        let criteria = subscribe.criteria;
-        let is_best_effort = subscribe.is_best_effort;
-        if is_best_effort {
-            self.core.fanout.mark_best_effort(id);
-        }
-        let history_start = self.start_in_history(id, criteria.as_ref(), start_at, instance);
-        let next = match history_start {
-            HistoryStart::From(next) => next,
-            HistoryStart::NotRequested | HistoryStart::Unavailable => {
-                self.core.fanout.subscribe(id, criteria.clone())
-            }
-        };
-        let is_view = matches!(start_at, StartAt::State(_));
-        let start = match start_at {
-            _ if next == 0 || is_view => SubscriptionStart::Beginning,
-            StartAt::At(position) if position == (ProducerPosition { instance, next }) => {
-                SubscriptionStart::Resumed
-            }
-            _ => SubscriptionStart::Later,
-        };
-        self.follow_ups.push_front(Input::Started(id, start));
         let row = SubscriptionRow {
             entry: entry(&self.catalog, &peer),
             state: SubscriptionState::Subscribed,
-            is_best_effort,
-            since: Some(TimeSource::now(&*self.core.runtime)),
+            is_best_effort: acceptance.is_best_effort,
+            since: Some(self.core.tasks.runtime().now()),
             counters: counters.clone(),
         };
         self.table.set(key(peer, id), row);
         self.table_changed = true;
-        self.live.insert(
-            id,
-            ActiveSubscription {
-                peer,
-                is_best_effort,
-                is_view,
-                channel: channel.clone(),
-            },
-        );
         let grant = AcceptedSubscription {
-            tasks: self.tasks.clone(),
             core: self.core.clone(),
             id,
-            start: ProducerPosition { instance, next },
-            criteria,
-            lacks_history: matches!(history_start, HistoryStart::Unavailable),
-            folding: self.core.folding.clone().filter(|_| is_view),
+            start: acceptance.start,
+            criteria: acceptance.criteria,
+            lacks_history: acceptance.lacks_history,
+            folding: self.core.folding.clone().filter(|_| acceptance.is_view),
             counters,
-            channel,
+            channel: acceptance.channel,
             events: self.events.clone(),
         };
         match self.waiting.remove(&id) {
             // Sending fails if the consumer has just left, and its task then reports the end.
             Some(waiting) => drop(waiting.send(grant)),
-            None => self.tasks.spawn("stream writer", serve(grant)),
+            None => self
+                .core
+                .tasks
+                .spawn("stream writer", async move { serve(&grant).await }),
         }
     }
 
-    /// Adds a subscription that reads from the history, if it requests past messages and a history
-    /// exists.
-    fn start_in_history(
-        &self,
-        id: SubscriptionId,
-        criteria: Option<&Criteria>,
-        start_at: StartAt,
-        instance: UniqueId,
-    ) -> HistoryStart {
-        let core = &self.core;
-        if start_at == StartAt::Now {
-            return HistoryStart::NotRequested;
-        }
-        if let (StartAt::State(_), Some(_)) = (start_at, &core.folding) {
-            // The start position is set later, from the snapshot that the view receives.
-            let now = WallTime::default();
-            let next = core.fanout.subscribe_from(id, None, &start_at, now);
-            return next.map_or(HistoryStart::Unavailable, HistoryStart::From);
-        }
-        let start_at = start_at.within_run(instance);
-        let now = TimeSource::wall(&*core.runtime);
-        let first = core.fanout.subscribe_from(id, criteria, &start_at, now);
-        first.map_or(HistoryStart::Unavailable, HistoryStart::From)
-    }
-
-    fn add_to_waiting_list(&mut self, id: SubscriptionId, max: u64) {
-        let Some(channel) = self.requests.get(&id).map(|it| it.channel.clone()) else {
-            return;
-        };
+    fn add_to_waiting_list(&mut self, id: SubscriptionId, channel: Arc<SendChannel>, max: u64) {
         channel.admit();
         channel.reply(Reply::Waiting { max });
         let (accept, accepted) = oneshot::channel();
         self.waiting.insert(id, accept);
         let events = self.events.clone();
-        self.tasks.spawn("waiting consumer", async move {
+        self.core.tasks.spawn("waiting consumer", async move {
             wait(&channel, accepted).await;
-            // This event is redundant if the state machine ended the request.
-            let _ = events.send(Event::Ended(id)).await;
+            // The state machine ignores this input if it has ended the request itself.
+            let _ = events.send(Event::Input(Input::Ended(id))).await;
         });
     }
 }
@@ -662,20 +447,20 @@ impl Drop for ProducerWorker {
     /// Cleans up, even if the node stops before the producer is closed.
     fn drop(&mut self) {
         self.streams.retired(self.core.stream, self.generation);
-        self.core.fanout.close();
-        let mut ordinary = self.live.values().filter(|live| !live.is_best_effort);
-        let loss = ordinary.next().map(|live| Loss {
-            peer: live.peer,
-            cause: LossCause::DrainExpired,
+        let core = &self.core;
+        let outputs = core.fanout.update(|machine| {
+            machine.handle(Input::Cancel, &core.tasks);
+            Vec::from_iter(std::iter::from_fn(|| machine.poll_output()))
         });
-        self.report(loss.map_or(Ok(()), Err));
-        for (id, live) in &self.live {
-            live.channel.end(CloseCode::CANCELLED);
-            self.core.fanout.unsubscribe(*id);
+        for output in outputs {
+            match output {
+                Output::Disconnect(channel, code) => channel.end(code),
+                Output::Closed(result) => self.result = Some(result),
+                // The executor may have stopped, so no task is started.
+                _ => {}
+            }
         }
-        for id in &self.leaving {
-            self.core.fanout.unsubscribe(*id);
-        }
+        self.publish_result();
         self.core.table.send_replace(SubscriptionTable::default());
         self.core.table.end(stop_reason(&self.streams.0.shutdown));
     }

@@ -4,37 +4,25 @@ use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_discovery::Catalog;
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::slow_consumers::ReadState;
+use smalti_messaging::streams::producer::Input;
 use smalti_messaging::streams::{MessageType, StartAt, Subscribe};
 
-use super::fanout::QueueStatus;
 use super::shared_sender::SendChannel;
 
 /// An event for the worker of a producer.
 pub(super) enum Event {
-    SubscriptionRequest(Box<SubscriptionRequest>),
-    /// The consumer has acknowledged the end of the stream, or has unsubscribed.
-    Ended(SubscriptionId),
-    /// The subscription has ended in any other way.
-    Lost(SubscriptionId),
-    Reported(SubscriptionId, ReadState),
-    Leave(SubscriptionId),
+    IncomingRequest(Box<IncomingRequest>),
+    /// An input that the worker passes to the state machine unchanged.
+    Input(Input<Arc<SendChannel>>),
     Catalog(Catalog),
     /// The results of validating the consumers' tickets have changed.
     TicketsChanged,
-    /// The queue has evicted consumers or skipped a part of the history.
-    Review,
-    /// A `send` has waited for a long time.
-    SendWaits(QueueStatus),
-    /// The new producer no longer waits for the known consumers. These nodes have not answered.
-    ConsumersAnswered(Vec<PeerId>),
-    Retire,
-    Abort,
+    /// Another task has caused outputs, or has changed the deadline.
+    MachineChanged,
 }
 
-/// A subscription request that has not been accepted or refused yet.
-pub(super) struct SubscriptionRequest {
+/// A subscription request that the worker has not authorized yet.
+pub(super) struct IncomingRequest {
     pub(super) peer: PeerId,
     pub(super) subscribe: Subscribe,
     /// The consumer's message type, if the consumer uses its default stream id.

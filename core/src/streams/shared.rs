@@ -1,7 +1,7 @@
 //! The state that all tasks and handles of one producer share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, StreamId};
@@ -9,18 +9,15 @@ use smalti_base::time::Instant;
 use smalti_messaging::datum::Datum;
 use smalti_messaging::streams::Criteria;
 use smalti_messaging::streams::egress::BURST;
-use smalti_messaging::streams::history::{HistoryLimits, Selects};
-use smalti_messaging::streams::producer::Event;
+use smalti_messaging::streams::history::Selects;
+use smalti_messaging::streams::producer::{Event, HandleId};
 use smalti_messaging::streams::segment::SEGMENT_LEN;
-use smalti_messaging::streams::slow_consumers::RuleConfig;
 use tokio_util::sync::CancellationToken;
 
-use super::capacity::Capacity;
-use super::fanout::Fanout;
+use super::fanout::{Fanout, FanoutMachine};
 use super::folding::Folding;
 use super::subscription_table::SubscriptionTable;
 use crate::encoder::MessageEncoder;
-use crate::runtime::Runtime;
 use crate::task::events::WeakEventSender;
 use crate::task::stopped::Stopped;
 use crate::task::{HandleGuard, Tasks};
@@ -67,7 +64,8 @@ pub(super) struct ProducerCore {
     pub(super) events: WeakEventSender<Event>,
     /// Cancelled when the producer must drain and end.
     pub(super) retire: CancellationToken,
-    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) tasks: Tasks,
+    pub(super) encoder: MessageEncoder,
     /// The rate limit for each consumer in bytes per second.
     pub(super) max_egress: Option<u64>,
     /// Evaluates criteria on retained messages.
@@ -76,18 +74,13 @@ pub(super) struct ProducerCore {
     /// The state into which the messages are folded, if there is one.
     pub(super) folding: Option<Arc<Folding>>,
     /// The id of the next handle.
-    pub(super) senders: AtomicU64,
-    /// The number of handles that are waiting in `close`.
-    pub(super) closing: AtomicUsize,
+    handles: AtomicU64,
 }
 
 /// The configuration of a [`ProducerCore`].
 pub(super) struct ProducerCoreConfig {
-    pub(super) capacity: Capacity,
-    pub(super) rule: RuleConfig,
+    pub(super) machine: FanoutMachine,
     pub(super) max_egress: Option<u64>,
-    pub(super) collects_undelivered: bool,
-    pub(super) history: Option<HistoryLimits>,
     pub(super) folding: Option<Arc<Folding>>,
     pub(super) selects: Selects,
     pub(super) schema: Digest,
@@ -98,47 +91,42 @@ pub(super) fn selects<D: Datum>(criteria: &Criteria, encoded: Bytes) -> Option<b
     Some(criteria.matches(&D::decode(encoded).ok()?))
 }
 
-impl ProducerCoreConfig {
-    /// Returns the segment size. A low rate limit requires short segments for an even flow.
-    fn segment_len(&self) -> usize {
-        let burst = |rate: u64| {
-            let len = u128::from(rate) * BURST.as_millis() / 1_000;
-            usize::try_from(len).unwrap_or(usize::MAX)
-        };
-        self.max_egress
-            .map_or(SEGMENT_LEN, |rate| burst(rate).clamp(1, SEGMENT_LEN))
-    }
+/// Returns the segment size. A low rate limit requires short segments for an even flow.
+pub(super) fn segment_len(max_egress: Option<u64>) -> usize {
+    let burst = |rate: u64| {
+        let len = u128::from(rate) * BURST.as_millis() / 1_000;
+        usize::try_from(len).unwrap_or(usize::MAX)
+    };
+    max_egress.map_or(SEGMENT_LEN, |rate| burst(rate).clamp(1, SEGMENT_LEN))
 }
 
 impl ProducerCore {
     pub(super) fn new(
         stream: StreamId,
-        queue: &ProducerCoreConfig,
-        runtime: Arc<dyn Runtime>,
+        config: ProducerCoreConfig,
+        tasks: Tasks,
         retire: CancellationToken,
         events: WeakEventSender<Event>,
     ) -> Self {
-        let segment_len = queue.segment_len();
-        let mut fanout = Fanout::new(queue.capacity, segment_len, queue.collects_undelivered)
-            .with_rule(queue.rule)
-            .with_encoder(MessageEncoder::new(&*runtime));
-        if let Some(history) = &queue.history {
-            fanout = fanout.with_history(history.clone(), queue.folding.is_some());
-        }
         Self {
             stream,
-            created_at: runtime.now(),
-            fanout: Arc::new(fanout),
+            created_at: tasks.runtime().now(),
+            fanout: Arc::new(Fanout::new(config.machine)),
             table: watch::Sender::new(SubscriptionTable::default()),
             events,
             retire,
-            runtime,
-            max_egress: queue.max_egress,
-            selects: queue.selects,
-            schema: queue.schema,
-            folding: queue.folding.clone(),
-            senders: AtomicU64::new(0),
-            closing: AtomicUsize::new(0),
+            encoder: MessageEncoder::new(&**tasks.runtime()),
+            tasks,
+            max_egress: config.max_egress,
+            selects: config.selects,
+            schema: config.schema,
+            folding: config.folding,
+            handles: AtomicU64::new(0),
         }
+    }
+
+    /// Returns the id of a new handle.
+    pub(super) fn handle_id(&self) -> HandleId {
+        HandleId(self.handles.fetch_add(1, Ordering::Relaxed))
     }
 }

@@ -15,7 +15,7 @@ use smalti_messaging::streams::sharing::{ChannelId, ChannelState, Multiplexer, R
 use smalti_messaging::streams::{Marker, Reply, SubscriptionRefusal};
 
 use super::handle::{Streams, Subscriptions};
-use super::request::SubscriptionRequest;
+use super::request::IncomingRequest;
 use crate::connections::framed::write_chunks;
 use crate::connections::link::{Link, LinkReceiver};
 use crate::connections::{ConnectionGuard, LinkError, Permit};
@@ -187,7 +187,7 @@ impl SharedSender {
             };
             if let Request::Open(id, from) | Request::OpenTyped(id, from, _) = request {
                 let shared = self.clone();
-                let request = SubscriptionRequest {
+                let request = IncomingRequest {
                     peer: requests.peer(),
                     subscribe: from.subscribe,
                     message_type,

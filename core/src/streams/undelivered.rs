@@ -11,8 +11,9 @@ use futures_util::SinkExt;
 use smalti_base::time::Duration;
 use smalti_messaging::datum::Datum;
 
+use super::fanout::FanoutMachine;
 use super::shared::ProducerCore;
-use crate::task::{Tasks, warn_limited};
+use crate::task::warn_limited;
 
 /// The timeout for each message after the producer has closed, and for closing the sink.
 const SINK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,32 +30,29 @@ pub(super) fn sink<D: 'static>(sink: impl Sink<D> + Send + 'static) -> Undeliver
 }
 
 /// Forwards undelivered messages until the producer has ended or the sink fails.
-pub(super) async fn forward<D: Datum>(
-    core: Arc<ProducerCore>,
-    tasks: Tasks,
-    mut sink: UndeliveredSink<D>,
-) {
+pub(super) async fn forward<D: Datum>(core: Arc<ProducerCore>, mut sink: UndeliveredSink<D>) {
     while let Some(encoded) = next(&core, &mut sink).await {
         match D::decode(encoded) {
             Ok(message) => {
-                if feed(&core, &tasks, &mut sink, message).await.is_err() {
+                if feed(&core, &mut sink, message).await.is_err() {
                     tracing::warn!(
                         stream = %core.stream.label(),
                         "sink for undelivered messages failed; dropping further messages");
                     break;
                 }
             }
-            Err(error) => warn_limited!(tasks,
+            Err(error) => warn_limited!(core.tasks,
                 stream = %core.stream.label(),
                 %error,
                 "dropped an undelivered message that cannot be decoded"),
         }
     }
-    core.fanout.disable_undelivered();
+    core.fanout.update(FanoutMachine::disable_undelivered);
     let closed = poll_fn(|cx| sink.as_mut().poll_close(cx));
     // Messages that the sink has not flushed before the timeout are lost. The result is ignored,
     // and any earlier failure of the sink has already been logged.
-    let _ = tasks
+    let _ = core
+        .tasks
         .timeout(SINK_TIMEOUT, "close the undelivered sink", closed)
         .await;
 }
@@ -62,7 +60,7 @@ pub(super) async fn forward<D: Datum>(
 /// Waits for the next message, and flushes the sink while there is none.
 async fn next<D>(core: &ProducerCore, sink: &mut UndeliveredSink<D>) -> Option<Bytes> {
     poll_fn(|cx| {
-        let next = core.fanout.poll_undelivered(cx);
+        let next = core.fanout.update(|it| it.poll_undelivered(cx.waker()));
         if next.is_pending() {
             // Ignore a failed flush, because the sink reports the failure again when the next
             // message is sent.
@@ -76,7 +74,6 @@ async fn next<D>(core: &ProducerCore, sink: &mut UndeliveredSink<D>) -> Option<B
 /// Sends a message to the sink. After the producer has closed, the wait is bounded by a timeout.
 async fn feed<D>(
     core: &ProducerCore,
-    tasks: &Tasks,
     sink: &mut UndeliveredSink<D>,
     message: D,
 ) -> Result<(), SinkFailed> {
@@ -84,7 +81,7 @@ async fn feed<D>(
         ready = poll_fn(|cx| sink.as_mut().poll_ready(cx)) => ready,
         () = core.retire.cancelled() => {
             let ready = poll_fn(|cx| sink.as_mut().poll_ready(cx));
-            let ready = tasks.timeout(SINK_TIMEOUT, "undelivered message", ready).await;
+            let ready = core.tasks.timeout(SINK_TIMEOUT, "undelivered message", ready).await;
             ready.unwrap_or(Err(SinkFailed))
         },
     }?;

@@ -8,13 +8,13 @@ use smalti_base::time::Duration;
 use smalti_base::wire::CloseCode;
 use smalti_messaging::streams::egress::Egress;
 use smalti_messaging::streams::history::Replay;
-use smalti_messaging::streams::producer::SubscriptionId;
+use smalti_messaging::streams::producer::{Input, NextBatch, SubscriptionId};
 use smalti_messaging::streams::segment::marker;
 use smalti_messaging::streams::sharing::ChannelState;
 use smalti_messaging::streams::{Criteria, Marker, ProducerPosition, Reply, SubscriptionRefusal};
 use tokio::sync::mpsc;
 
-use super::fanout::{BATCH_LEN, NextBatch};
+use super::fanout::BATCH_LEN;
 use super::folding::{FoldSnapshot, Folding};
 use super::request::Event;
 use super::shared::ProducerCore;
@@ -22,14 +22,12 @@ use super::shared_sender::SendChannel;
 use super::subscription_table::SubscriptionCounters;
 use crate::runtime::coop::yield_now;
 use crate::runtime::{TimeSource, oneshot};
-use crate::task::Tasks;
 
 /// The timeout for sending a state to a view.
 const STATE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The parameters of an accepted subscription.
 pub(super) struct AcceptedSubscription {
-    pub(super) tasks: Tasks,
     pub(super) core: Arc<ProducerCore>,
     pub(super) id: SubscriptionId,
     /// The position at which the subscription starts.
@@ -55,32 +53,30 @@ pub(super) async fn wait(
         accepted = accepted => accepted,
     };
     if let Ok(subscription) = accepted {
-        serve(subscription).await;
+        serve(&subscription).await;
     }
 }
 
 /// Writes to a consumer until either side ends the subscription.
-pub(super) async fn serve(subscription: AcceptedSubscription) {
+pub(super) async fn serve(subscription: &AcceptedSubscription) {
     let id = subscription.id;
     let channel = &subscription.channel;
-    // Sending an event fails only if the producer has ended.
+    // Sending fails only if the producer has ended.
+    let report = async |input| drop(subscription.events.send(Event::Input(input)).await);
     let watching = async {
         let mut known = ChannelState::default();
         while let Some(state) = channel.changed(known).await {
             if state.report != known.report {
-                let _ = subscription
-                    .events
-                    .send(Event::Reported(id, state.report))
-                    .await;
+                report(Input::Reported(id, state.report)).await;
             }
             if state.is_leaving && !known.is_leaving {
-                let _ = subscription.events.send(Event::Leave(id)).await;
+                report(Input::Leave(id)).await;
             }
             known = state;
         }
     };
     let writing = async {
-        let code = write(&subscription, channel).await;
+        let code = write(subscription, channel).await;
         if code != CloseCode::STREAM_ENDED {
             return channel.end(code);
         }
@@ -89,11 +85,11 @@ pub(super) async fn serve(subscription: AcceptedSubscription) {
         channel.finish();
         std::future::pending::<()>().await;
     };
-    let event = crate::select! {
-        () = watching => if channel.is_lost() { Event::Lost(id) } else { Event::Ended(id) },
-        () = writing => Event::Lost(id),
+    let input = crate::select! {
+        () = watching => if channel.is_lost() { Input::Lost(id) } else { Input::Ended(id) },
+        () = writing => Input::Lost(id),
     };
-    let _ = subscription.events.send(event).await;
+    report(input).await;
 }
 
 /// Writes messages until the producer ends or the consumer has unsubscribed gracefully, and returns
@@ -105,14 +101,17 @@ async fn write(subscription: &AcceptedSubscription, channel: &SendChannel) -> Cl
     if let Some(folding) = &subscription.folding {
         let folding = folding.clone();
         let fanout = core.fanout.clone();
-        let Some(taken) = folding.begin(fanout, &*core.runtime, subscription.id).await else {
+        let Some(taken) = folding
+            .begin(fanout, &**core.tasks.runtime(), subscription.id)
+            .await
+        else {
             channel.reply(Reply::Refused(SubscriptionRefusal::NoState));
             return CloseCode::STREAM_ENDED;
         };
         accepted.next = taken.next;
         snapshot = Some(taken);
     }
-    let age = TimeSource::now(&*core.runtime).since(core.created_at);
+    let age = core.tasks.runtime().now().since(core.created_at);
     channel.reply(Reply::Accepted(accepted, core.schema, age));
     let mut sending = SubscriptionSender {
         subscription,
@@ -120,7 +119,7 @@ async fn write(subscription: &AcceptedSubscription, channel: &SendChannel) -> Cl
     };
     if let Some(snapshot) = snapshot {
         let sent = sending.state(snapshot);
-        let sent = subscription.tasks.timeout(STATE_TIMEOUT, "state", sent);
+        let sent = core.tasks.timeout(STATE_TIMEOUT, "state", sent);
         if sent.await.is_none() {
             return CloseCode::TIMED_OUT;
         }
@@ -171,7 +170,7 @@ impl SubscriptionSender<'_> {
         loop {
             let taken = poll_fn(|cx| {
                 core.fanout
-                    .poll_take(cx, subscription.id, limit, &mut chunks)
+                    .update(|it| it.poll_take(subscription.id, cx.waker(), limit, &mut chunks))
             });
             let messages = match taken.await {
                 NextBatch::Segments(messages) => messages,
@@ -194,7 +193,7 @@ impl SubscriptionSender<'_> {
 
     /// Writes `chunks`, which total `len` bytes, and then waits for the egress limit.
     async fn chunks(&mut self, chunks: &mut Vec<Bytes>, len: usize) {
-        let runtime = &self.subscription.core.runtime;
+        let runtime = self.subscription.core.tasks.runtime();
         self.subscription.channel.write(chunks).await;
         if let Some(egress) = &mut self.egress {
             egress.spend(TimeSource::now(&**runtime), len);

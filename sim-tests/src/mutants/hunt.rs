@@ -201,6 +201,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::IdleTopicHeldBack
         | Mutant::StoppedSoleConsumerDropped
         | Mutant::LostConsumerIgnored
+        | Mutant::OnlineWithoutConsumer
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails
         | Mutant::EarlierRunNotDrained

@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
 
-pub use self::buffer::{BLOCK_LEN, Buffer, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN};
+pub use self::buffer::{
+    BLOCK_LEN, Buffer, RETAINED_MIN, RetainedSegment, SEGMENT_SPAN, UnfoldedBatch,
+};
 pub use self::cursor::{CatchUp, Cursor};
 pub use self::replay::{Replay, Selects};
 use super::{ProducerPosition, StartAt};

@@ -64,6 +64,7 @@ pub(super) struct ConsumerKey {
 
 /// The certain loss of one run of a producer, and those that can still be repaired.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
 pub(super) struct Losses {
     first: Option<Loss>,
     /// The consumers that miss nothing if they resume at their position.

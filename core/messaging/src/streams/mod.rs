@@ -9,8 +9,8 @@
 //! 3. The producer sends [`segment`]s until it ends the channel. The consumer can close the
 //!    channel, or leave it to unsubscribe gracefully.
 //!
-//! The [`producer`] state machine admits and disconnects consumers. The [`consumer`] state machine
-//! selects producers and schedules retries. Messages never pass through either state machine.
+//! The [`producer`] state machine owns the subscriptions and the queue of a producer. The
+//! [`consumer`] state machine selects producers and schedules retries, and sees no messages.
 //!
 //! # Invariants
 //! - The messages of one producer arrive in sequence order, and a consumer receives none twice.
@@ -20,6 +20,7 @@
 //! - A consumer has at most one subscription per producer.
 //! - If both ends have a [`MessageType`], a producer accepts only a consumer that has the same one.
 
+pub mod capacity;
 pub mod consumer;
 pub mod criteria;
 pub mod egress;

@@ -1,9 +1,16 @@
-//! The producer's state machine, which admits consumers, drains on close and reports losses.
+//! The producer's state machine, which owns its subscriptions and its queue.
 //!
-//! The producer's worker task drives the state machine. It reports each subscription request,
-//! together with the result of the application's predicates, and executes the outputs. Messages
-//! bypass the state machine, through a queue that all subscriptions share. That queue applies the
-//! [rule for slow consumers](super::slow_consumers), and reports its evictions.
+//! The tasks of a producer share the state machine under one lock:
+//!
+//! | Task | Operations | Module |
+//! | --- | --- | --- |
+//! | The worker | Passes in requests and the ends of channels, and executes the outputs | This one |
+//! | The handles | Send messages, and close | `sending` |
+//! | The writers, the fold, the undelivered sink | Take messages | `taking` |
+//!
+//! An operation that must wait stores the waker of its task. After each operation, the caller wakes
+//! the tasks that [`take_woken`](ProducerMachine::take_woken) returns, and also the worker if there
+//! are outputs. Senders lock the state machine once per message, and writers once per batch.
 //!
 //! If the producer is at capacity, new consumers join a FIFO waiting list. Admission is therefore
 //! fair, and consumers do not need to poll.
@@ -18,197 +25,36 @@
 //!   Serving ----------> Draining ------------------------------------------------> Ended
 //! ```
 
-#[cfg(test)]
-mod closing_tests;
+mod interface;
+mod queue;
+mod selected;
+mod send_queue;
+mod sending;
+mod subscriptions;
+mod taking;
+mod undelivered;
+
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use smalti_base::id::PeerId;
 use smalti_base::mutant;
-use smalti_base::time::{Duration, Instant};
+use smalti_base::time::Instant;
 use smalti_base::wire::CloseCode;
 
-use super::criteria::{CRITERIA_MAX, CriteriaIndex};
-use super::losses::{ConsumerKey, Loss, LossCause, Losses, SubscriptionStart};
-use super::message::UnsubscribeReason;
-use super::slow_consumers::ReadState;
-use super::{Criteria, MessageType, ProducerInstance, Subscribe, SubscriptionRefusal};
-
-/// The upper bound of [`Config::max_consumers`].
-pub const CONSUMERS_MAX: usize = 131_072;
-/// The upper bound of [`Config::max_waiting`].
-pub const WAITING_MAX: usize = 1_024;
-
-/// The configuration of a producer.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Config {
-    /// The maximum number of consumers. The default and upper bound is [`CONSUMERS_MAX`].
-    pub max_consumers: usize,
-    /// The maximum length of the waiting list. The default and upper bound is [`WAITING_MAX`].
-    /// Further consumers are refused and retry later.
-    pub max_waiting: usize,
-    /// Whether the drain disconnects a consumer that has stopped reading. Defaults to `true`.
-    pub disconnect_lagging: bool,
-    /// The time that consumers have to receive the queued messages once the application no longer
-    /// waits for that. Defaults to 5 s. Consumers that take longer are disconnected as too slow.
-    pub drain_timeout: Duration,
-    /// The message type, if the producer uses its default stream id. Defaults to `None`, which
-    /// accepts consumers of any type.
-    pub message_type: Option<MessageType>,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            max_consumers: CONSUMERS_MAX,
-            max_waiting: WAITING_MAX,
-            disconnect_lagging: true,
-            drain_timeout: Duration::from_secs(5),
-            message_type: None,
-        }
-    }
-}
-
-/// The id of a subscription or subscription request, which is unique within its producer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SubscriptionId(pub u64);
-
-/// An input of the producer's state machine.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
-    /// A consumer requests a subscription.
-    Subscribe {
-        /// The unique id of the request, and of the subscription if the request is accepted.
-        id: SubscriptionId,
-        /// The consumer's node.
-        peer: PeerId,
-        /// The request.
-        request: Subscribe,
-        /// The consumer's message type, if the consumer uses its default stream id.
-        message_type: Option<MessageType>,
-        /// Whether the application's predicates accept the peer.
-        accepted: bool,
-    },
-    /// The new predicate results for subscribed or waiting peers whose entries have changed.
-    PredicateResults(BTreeMap<PeerId, bool>),
-    /// The response to [`Output::Accept`], which precedes any other input.
-    Started(SubscriptionId, SubscriptionStart),
-    /// A subscribed or waiting consumer has acknowledged the end of the stream, or has
-    /// unsubscribed. This input is optional if the state machine ended the subscription.
-    Ended(SubscriptionId),
-    /// A subscription has ended in any other way.
-    Lost(SubscriptionId),
-    /// A consumer is unsubscribing gracefully, and receives only the messages that are already
-    /// queued.
-    Leave(SubscriptionId),
-    /// A consumer has reported whether its application reads.
-    Reported(SubscriptionId, ReadState),
-    /// The queue has removed a slow consumer.
-    Evicted(SubscriptionId),
-    /// The history no longer had the next messages of a consumer.
-    HistoryExceeded(SubscriptionId),
-    /// A node has not answered its invitation in time.
-    Unanswered(PeerId),
-    /// The last handle was dropped, or the node is shutting down.
-    Retire,
-    /// A handle waits for the end of the drain.
-    Closing,
-    /// No handle waits for the end of the drain, or the node is shutting down.
-    NotClosing,
-    /// The node cannot wait any longer for the end of the drain.
-    Abort,
-}
-
-/// An action for the producer's worker.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Start a subscription, and reply with `instance` and the sequence number of its first
-    /// message.
-    Accept {
-        /// The subscription.
-        id: SubscriptionId,
-        /// The run of the producer that the sequence numbers belong to.
-        instance: ProducerInstance,
-    },
-    /// Notify a consumer that it is on the waiting list. [`Accept`](Self::Accept) or
-    /// [`Refuse`](Self::Refuse) follows, unless the request ends first.
-    Wait {
-        /// The request.
-        id: SubscriptionId,
-        /// The maximum number of consumers.
-        max: u64,
-    },
-    /// Finish a subscription after the messages that are currently queued for it.
-    Finish(SubscriptionId),
-    /// Refuse a new or waiting request.
-    Refuse {
-        /// The request.
-        id: SubscriptionId,
-        /// The reason for the refusal.
-        refusal: SubscriptionRefusal,
-    },
-    /// End a subscription or waiting request immediately, and discard its queued messages.
-    Disconnect {
-        /// The subscription.
-        id: SubscriptionId,
-        /// The close code for the consumer.
-        code: CloseCode,
-    },
-    /// Stop accepting messages, and finish each subscription after its queued messages.
-    Drain,
-    /// The drain has ended for all ordinary consumers. This is the result of `close`.
-    Closed(Result<(), Loss>),
-    /// The producer has ended. It has no subscriptions and accepts no new ones.
-    Ended,
-    /// Report an event to the application.
-    Event(Event),
-}
-
-/// An event in the subscriptions of a producer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Event {
-    /// A consumer has subscribed.
-    Subscribed {
-        /// The subscription.
-        id: SubscriptionId,
-        /// The consumer's node.
-        peer: PeerId,
-    },
-    /// A subscription has ended.
-    Unsubscribed {
-        /// The subscription.
-        id: SubscriptionId,
-        /// The consumer's node.
-        peer: PeerId,
-        /// The reason, or `None` if the consumer left or is unreachable.
-        reason: Option<UnsubscribeReason>,
-    },
-    /// A consumer has joined the waiting list. It is accepted or refused later, unless it cancels
-    /// the request first.
-    Waiting {
-        /// The id that the subscription will have.
-        id: SubscriptionId,
-        /// The consumer's node.
-        peer: PeerId,
-    },
-    /// A consumer was refused, or cannot decode any of the messages.
-    Refused {
-        /// The consumer's node.
-        peer: PeerId,
-        /// The reason for the refusal.
-        refusal: SubscriptionRefusal,
-    },
-}
-
-#[derive(Debug)]
-struct Subscription {
-    consumer: ConsumerKey,
-    criteria: Option<Criteria>,
-}
+pub use self::interface::{
+    Acceptance, CONSUMERS_MAX, Config, Event, HandleId, Input, NextBatch, Output, ProducerClock,
+    PushError, SendMode, SendWait, SubscriptionId, SubscriptionRequest, WAITING_MAX, WaitReason,
+};
+use self::queue::MessageQueue;
+use self::subscriptions::{MessageSource, Subscription, Subscriptions};
+use super::criteria::CRITERIA_MAX;
+use super::history::Cursor;
+use super::losses::{Loss, LossCause, Losses, SubscriptionStart};
+use super::slow_consumers::{ReadState, RuleConfig, SlowConsumerRule, SubscriptionKind};
+use super::{ProducerInstance, ProducerPosition, StartAt, SubscriptionRefusal, UnsubscribeReason};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -221,137 +67,250 @@ enum Phase {
 }
 
 /// The state machine of one producer. See the [module](self).
-#[derive(Debug)]
-pub struct ProducerMachine {
+///
+/// `C` is the channel to a consumer, and `W` is the waker of a task. The state machine only stores
+/// and returns their values.
+#[cfg_attr(test, derive(Clone))]
+pub struct ProducerMachine<C, W> {
     config: Config,
     instance: ProducerInstance,
     phase: Phase,
-    subscriptions: BTreeMap<SubscriptionId, Subscription>,
-    /// The waiting list, in order of arrival.
-    waiting: BTreeMap<SubscriptionId, Subscription>,
-    /// The best-effort subscriptions, which are also in `subscriptions`.
-    best_effort: BTreeSet<SubscriptionId>,
-    /// An index of both `subscriptions` and `waiting`.
-    by_consumer: BTreeMap<ConsumerKey, SubscriptionId>,
-    /// The number of subscriptions that use each distinct set of criteria.
-    criteria: CriteriaIndex<usize>,
-    /// The subscriptions whose application has stopped reading.
-    stopped: BTreeSet<SubscriptionId>,
-    /// `None` once the result of `close` has been reported.
+    subscriptions: Subscriptions<C>,
+    queue: MessageQueue<W>,
+    rule: SlowConsumerRule,
+    /// `None` once the drain has ended for the ordinary consumers.
     losses: Option<Losses>,
-    /// Whether a handle waits in `close`.
-    is_closing: bool,
-    outputs: VecDeque<Output>,
+    /// The result of `close`, once the worker has published it.
+    result: Option<Result<(), Loss>>,
+    /// Whether the application's condition was met at its last evaluation.
+    is_online: bool,
+    /// Whether the senders that can wait must do so, even if the producer is online.
+    is_held: bool,
+    is_shutting_down: bool,
+    /// The number of handles that wait in `close`.
+    closing_handles: usize,
+    /// The number of the node's long pauses whose subscriptions have been removed, or `None` while
+    /// the worker checks the connections.
+    handled_pauses: Option<u64>,
+    /// The last wait of the senders.
+    wait: Option<SendWait>,
+    /// The handles that wait for room or in `close`.
+    handles: BTreeMap<HandleId, W>,
+    /// The task that waits until a sender waits.
+    wait_watcher: Option<W>,
+    /// The task that waits for an undelivered message.
+    sink: Option<W>,
+    woken: Vec<W>,
+    outputs: VecDeque<Output<C>>,
 }
 
-impl ProducerMachine {
-    /// Creates a producer. `instance` must be a new random id.
+impl<C: Clone, W: Clone> ProducerMachine<C, W> {
+    /// Creates a producer that is offline. `instance` must be a new random id.
     #[must_use]
-    pub fn new(config: Config, instance: ProducerInstance) -> Self {
+    pub fn new(config: Config, instance: ProducerInstance, clock: &impl ProducerClock) -> Self {
         Self {
-            config,
             instance,
             phase: Phase::Serving,
-            subscriptions: BTreeMap::new(),
-            waiting: BTreeMap::new(),
-            best_effort: BTreeSet::new(),
-            by_consumer: BTreeMap::new(),
-            criteria: CriteriaIndex::default(),
-            stopped: BTreeSet::new(),
+            subscriptions: Subscriptions::new(),
+            queue: MessageQueue::new(&config),
+            rule: SlowConsumerRule::new(RuleConfig {
+                limit: config.queue_limit,
+                disconnect_lagging: config.disconnect_lagging,
+                needs_consumer: config.needs_consumer,
+            }),
             losses: Some(Losses::default()),
-            is_closing: false,
+            result: None,
+            is_online: false,
+            is_held: config.awaits_consumers,
+            is_shutting_down: false,
+            closing_handles: 0,
+            handled_pauses: Some(clock.long_pauses()),
+            wait: None,
+            handles: BTreeMap::new(),
+            wait_watcher: None,
+            sink: None,
+            woken: Vec::new(),
             outputs: VecDeque::new(),
+            config,
         }
     }
 
-    /// Returns the number of subscriptions.
+    /// Processes an input from the worker.
+    pub fn handle(&mut self, input: Input<C>, clock: &impl ProducerClock) {
+        match input {
+            Input::Subscribe(request) => match self.admit(&request) {
+                Ok(()) => self.subscribe(*request, clock),
+                Err(refusal) => self.refuse(*request, refusal),
+            },
+            Input::Rejected(peers) => peers.into_iter().for_each(|peer| self.reject(peer)),
+            Input::Ended(id) => drop(self.remove(id, None)),
+            Input::Lost(id) => self.lose(id),
+            Input::Leave(id) => {
+                self.subscriptions.remove_waiting(id);
+                self.finish(id);
+            }
+            Input::Reported(id, state) => {
+                // A late report must not outlive its subscription.
+                if self.subscriptions.accepted().contains_key(&id) {
+                    self.rule.record(id, state);
+                    self.wake_handles();
+                }
+            }
+            Input::Answered { missing } => {
+                if let Some(losses) = &mut self.losses {
+                    missing
+                        .into_iter()
+                        .for_each(|it| losses.record_unanswered(it));
+                }
+                self.is_held = false;
+                self.wake_handles();
+            }
+            Input::Resumed { pauses, lost } => {
+                lost.into_iter().for_each(|id| self.lose(id));
+                self.handled_pauses = Some(pauses);
+            }
+            Input::Retire => self.retire(clock.now()),
+            Input::ShutDown => {
+                self.restart_drain_timeout(clock.now());
+                self.is_shutting_down = true;
+            }
+            Input::Abort if self.is_closed() => self.abort(CloseCode::STREAM_TOO_SLOW),
+            Input::Abort => {}
+            Input::Cancel => {
+                self.retire(clock.now());
+                self.abort(CloseCode::CANCELLED);
+            }
+        }
+        // Admit waiting consumers last, so that they cannot take the slot of a consumer that is
+        // resubscribing.
+        self.admit_waiting(clock);
+        self.advance_drain();
+    }
+
+    /// Ends the drain if its timeout has expired at `now`.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if self.poll_timeout().is_some_and(|until| until <= now) {
+            // The consumers lose their queued messages, so the code must not indicate a clean end.
+            self.abort(CloseCode::STREAM_TOO_SLOW);
+            self.advance_drain();
+        }
+    }
+
+    /// Returns the deadline of the drain, if it has one.
     #[must_use]
-    pub fn subscriptions(&self) -> usize {
-        self.subscriptions.len()
+    pub const fn poll_timeout(&self) -> Option<Instant> {
+        match self.phase {
+            Phase::Draining { until } if !self.is_drain_awaited() => Some(until),
+            Phase::Serving | Phase::Draining { .. } | Phase::Ended => None,
+        }
+    }
+
+    /// Returns the next action for the worker.
+    pub fn poll_output(&mut self) -> Option<Output<C>> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns whether the worker has outputs to execute.
+    #[must_use]
+    pub fn has_outputs(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
+    /// Takes the wakers of the tasks that can continue.
+    #[inline]
+    pub fn take_woken(&mut self) -> Vec<W> {
+        if self.sink.is_some() && !self.must_sink_wait() {
+            self.woken.extend(self.sink.take());
+        }
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Sets whether the application's condition is met.
+    ///
+    /// The worker must call this method after every change of the subscriptions, and after
+    /// [`Input::Resumed`]. The senders are woken only then, so that the end of a subscription does
+    /// not release them before the condition has been evaluated without it.
+    pub fn set_online(&mut self, is_online: bool) {
+        self.is_online = is_online;
+        self.wake_handles();
+    }
+
+    /// Passes the result of [`Output::Closed`] to the handles, unless they have one. The worker
+    /// first publishes the end of the subscriptions, which the application may inspect next.
+    pub fn set_result(&mut self, result: Result<(), Loss>) {
+        self.result.get_or_insert(result);
+        self.wake_handles();
+    }
+
+    /// Returns the nodes of the subscribed and the waiting consumers.
+    #[must_use]
+    pub fn peers(&self) -> BTreeSet<PeerId> {
+        self.subscriptions.peers().collect()
+    }
+
+    /// Returns whether a node has a subscribed or a waiting consumer.
+    #[must_use]
+    pub fn has_peer(&self, peer: PeerId) -> bool {
+        self.subscriptions.of_peer(peer).next().is_some()
+    }
+
+    /// Returns the subscriptions and the waiting requests whose channel satisfies `is_selected`.
+    pub fn find_channels(&self, is_selected: impl Fn(&C) -> bool) -> Vec<SubscriptionId> {
+        let accepted = self.subscriptions.accepted().iter();
+        let waiting = self.subscriptions.waiting().iter();
+        let accepted = accepted.map(|(id, it)| (*id, &it.channel));
+        let all = accepted.chain(waiting.map(|(id, it)| (*id, &it.channel)));
+        all.filter_map(|(id, channel)| is_selected(channel).then_some(id))
+            .collect()
+    }
+
+    #[inline]
+    fn wake_handles(&mut self) {
+        if !self.handles.is_empty() {
+            self.woken
+                .extend(std::mem::take(&mut self.handles).into_values());
+        }
+    }
+
+    const fn is_closed(&self) -> bool {
+        !matches!(self.phase, Phase::Serving)
+    }
+
+    const fn is_drain_awaited(&self) -> bool {
+        self.has_closing_handle() && !self.is_shutting_down
+    }
+
+    /// Sets the deadline of the drain before the wait of a handle ceases to suspend it.
+    fn restart_drain_timeout(&mut self, now: Instant) {
+        if self.is_drain_awaited()
+            && let Phase::Draining { until } = &mut self.phase
+        {
+            *until = now + self.config.drain_timeout;
+        }
     }
 
     fn max_consumers(&self) -> usize {
         self.config.max_consumers.min(CONSUMERS_MAX)
     }
 
-    /// Returns the number of subscriptions that are not best effort.
-    fn used_slots(&self) -> usize {
-        self.subscriptions.len() - self.best_effort.len()
-    }
-
-    /// Assigns a slot or a position in the waiting list to an admitted consumer.
-    fn subscribe(&mut self, id: SubscriptionId, peer: PeerId, request: &Subscribe) {
-        let number = request.consumer;
-        let consumer_key = ConsumerKey { peer, number };
-        let replaced = self.by_consumer.get(&consumer_key).copied();
-        let waits = replaced.is_some_and(|id| self.waiting.contains_key(&id));
-        // After a restart of its node, the number may belong to another kind of consumer.
-        let is_same_kind = |id| self.best_effort.contains(&id) == request.is_best_effort;
-        let has_slot = !waits && replaced.is_some_and(is_same_kind);
-        let max = self.max_consumers();
-        let used = if request.is_best_effort {
-            self.best_effort.len()
-        } else {
-            self.used_slots()
-        };
-        let is_full = used >= max && !has_slot;
-        let max_waiting = self.config.max_waiting.min(WAITING_MAX);
-        let can_wait = self.waiting.len() - usize::from(waits) < max_waiting;
-        if is_full && (request.is_best_effort || !can_wait) {
-            let max = max as u64;
-            self.refuse(id, peer, SubscriptionRefusal::NoCapacity { max });
-            return;
-        }
-        // The consumer is resubscribing, so its previous subscription is stale.
-        if let Some(replaced) = replaced {
-            self.disconnect(replaced, CloseCode::REPLACED, LossCause::ConnectionLost);
-        }
-        let subscription = Subscription {
-            consumer: consumer_key,
-            criteria: request.criteria.clone(),
-        };
-        self.by_consumer.insert(consumer_key, id);
-        if is_full {
-            self.waiting.insert(id, subscription);
-            let max = max as u64;
-            self.outputs.push_back(Output::Wait { id, max });
-            self.outputs
-                .push_back(Output::Event(Event::Waiting { id, peer }));
-        } else {
-            if request.is_best_effort {
-                self.best_effort.insert(id);
-            }
-            self.accept(id, subscription);
-        }
-    }
-
-    fn admit(
-        &self,
-        request: &Subscribe,
-        message_type: Option<&MessageType>,
-        accepted: bool,
-    ) -> Result<(), SubscriptionRefusal> {
-        if self.phase != Phase::Serving {
+    fn admit(&self, request: &SubscriptionRequest<C>) -> Result<(), SubscriptionRefusal> {
+        if self.is_closed() {
             return Err(SubscriptionRefusal::ShuttingDown);
         }
-        if !accepted {
+        if !request.is_authorized {
             return Err(SubscriptionRefusal::Rejected);
         }
         // Safety: unrelated types can have the same default id, and a consumer ignores unknown
         // fields, so it could decode the messages of another type without an error. The refusal
         // reveals the producer's type, so this check follows the authorization.
-        if let (Some(produced), Some(consumed)) = (&self.config.message_type, message_type)
+        if let (Some(produced), Some(consumed)) = (&self.config.message_type, &request.message_type)
             && !mutant!(StreamTypeIgnored)
         {
             produced.admit(consumed)?;
         }
-        self.admit_criteria(request.criteria.as_ref())
-    }
-
-    /// Limits the criteria that cannot be indexed, because each one is evaluated for every message.
-    fn admit_criteria(&self, criteria: Option<&Criteria>) -> Result<(), SubscriptionRefusal> {
-        match criteria {
-            Some(new) if !self.criteria.has_room_for(new) => {
+        // Criteria that cannot be indexed are evaluated for every message.
+        match &request.subscribe.criteria {
+            Some(new) if !self.queue.selected.index().has_room_for(new) => {
                 let max = CRITERIA_MAX as u64;
                 Err(SubscriptionRefusal::TooManyCriteria { max })
             }
@@ -359,123 +318,209 @@ impl ProducerMachine {
         }
     }
 
-    fn accept(&mut self, id: SubscriptionId, subscription: Subscription) {
-        let peer = subscription.consumer.peer;
-        if let Some(criteria) = &subscription.criteria {
-            let number = self.criteria.insert(Arc::new(criteria.clone()), || 0);
-            if let Some(count) = self.criteria.get_mut(number) {
-                *count += 1;
-            }
+    /// Assigns a slot or a position in the waiting list to an admitted consumer.
+    fn subscribe(&mut self, request: SubscriptionRequest<C>, clock: &impl ProducerClock) {
+        let subscriptions = &self.subscriptions;
+        let is_best_effort = request.subscribe.is_best_effort;
+        let replaced = subscriptions.of_consumer(&request.consumer());
+        let waits = replaced.is_some_and(|id| subscriptions.waiting().contains_key(&id));
+        // After a restart of its node, the number may belong to another kind of consumer.
+        let previous = replaced.and_then(|id| subscriptions.accepted().get(&id));
+        let has_slot = previous.is_some_and(|it| it.is_best_effort() == is_best_effort);
+        let used = if is_best_effort {
+            subscriptions.count(SubscriptionKind::BestEffort)
+        } else {
+            subscriptions.used_slots()
+        };
+        let is_full = used >= self.max_consumers() && !has_slot;
+        let max = self.max_consumers() as u64;
+        let max_waiting = self.config.max_waiting.min(WAITING_MAX);
+        let can_wait = subscriptions.waiting().len() - usize::from(waits) < max_waiting;
+        if is_full && (is_best_effort || !can_wait) {
+            return self.refuse(request, SubscriptionRefusal::NoCapacity { max });
         }
-        let previous = self.subscriptions.insert(id, subscription);
-        debug_assert!(previous.is_none(), "subscription ids are unique");
-        self.outputs.push_back(Output::Accept {
-            id,
-            instance: self.instance,
-        });
-        self.outputs
-            .push_back(Output::Event(Event::Subscribed { id, peer }));
+        // The consumer is resubscribing, so its previous subscription is stale.
+        if let Some(replaced) = replaced {
+            self.disconnect(replaced, CloseCode::REPLACED, LossCause::ConnectionLost);
+        }
+        if !is_full {
+            return self.accept(request, clock);
+        }
+        let SubscriptionRequest { id, peer, .. } = request;
+        let channel = request.channel.clone();
+        self.subscriptions.insert_waiting(request);
+        self.outputs.push_back(Output::Wait { id, channel, max });
+        self.emit(Event::Waiting { id, peer });
     }
 
-    fn refuse(&mut self, id: SubscriptionId, peer: PeerId, refusal: SubscriptionRefusal) {
-        self.outputs.push_back(Output::Refuse {
+    fn accept(&mut self, request: SubscriptionRequest<C>, clock: &impl ProducerClock) {
+        let consumer = request.consumer();
+        let SubscriptionRequest {
             id,
-            refusal: refusal.clone(),
+            peer,
+            channel,
+            subscribe,
+            start_at,
+            ..
+        } = request;
+        let is_view = matches!(start_at, StartAt::State(_));
+        // The state of a view includes every message.
+        let criteria = subscribe.criteria.filter(|_| !is_view);
+        let selected = criteria.as_ref().map(|criteria| {
+            self.queue.fields.add(criteria);
+            self.queue.selected.acquire(criteria)
         });
+        let first_retained = self.first_retained(start_at, clock);
+        let start = ProducerPosition {
+            instance: self.instance,
+            next: first_retained.unwrap_or(self.queue.next),
+        };
+        let is_best_effort = subscribe.is_best_effort;
+        if !is_best_effort && let Some(losses) = &mut self.losses {
+            let start = if start.next == 0 || is_view {
+                SubscriptionStart::Beginning
+            } else if start_at == StartAt::At(start) {
+                SubscriptionStart::Resumed
+            } else {
+                SubscriptionStart::Later
+            };
+            losses.start(consumer, start);
+        }
+        let subscription = Subscription {
+            consumer,
+            channel: channel.clone(),
+            kind: if is_best_effort {
+                SubscriptionKind::BestEffort
+            } else {
+                SubscriptionKind::Ordinary
+            },
+            is_view,
+            selected,
+            source: match first_retained {
+                Some(next) => MessageSource::History(Cursor::new(next)),
+                None => MessageSource::Queue(self.queue.join(selected)),
+            },
+        };
+        self.subscriptions.insert(id, subscription);
+        self.outputs.push_back(Output::Accept(Acceptance {
+            id,
+            peer,
+            channel,
+            start,
+            criteria,
+            is_best_effort,
+            is_view,
+            lacks_history: start_at != StartAt::Now && first_retained.is_none(),
+        }));
+        self.emit(Event::Subscribed { id, peer });
+    }
+
+    /// Returns the first sequence number of a subscription that starts in the history.
+    fn first_retained(&mut self, start_at: StartAt, clock: &impl ProducerClock) -> Option<u64> {
+        if start_at == StartAt::Now {
+            return None;
+        }
+        self.queue.all.seal();
+        let start_at = start_at.within_run(self.instance);
+        Some(
+            self.history()?
+                .first(&start_at, self.queue.next, clock.wall()),
+        )
+    }
+
+    fn emit(&mut self, event: Event) {
+        self.outputs.push_back(Output::Event(event));
+    }
+
+    fn refuse(&mut self, request: SubscriptionRequest<C>, refusal: SubscriptionRefusal) {
+        let SubscriptionRequest { peer, channel, .. } = request;
         self.outputs
-            .push_back(Output::Event(Event::Refused { peer, refusal }));
+            .push_back(Output::Refuse(channel, refusal.clone()));
+        self.emit(Event::Refused { peer, refusal });
     }
 
     /// Assigns free slots to waiting consumers in FIFO order.
-    fn admit_waiting(&mut self) {
-        while self.phase == Phase::Serving
-            && self.used_slots() < self.max_consumers()
-            && let Some((id, subscription)) = self.waiting.pop_first()
+    fn admit_waiting(&mut self, clock: &impl ProducerClock) {
+        while self.subscriptions.used_slots() < self.max_consumers()
+            && let Some(request) = self.subscriptions.pop_waiting()
         {
-            match self.admit_criteria(subscription.criteria.as_ref()) {
-                Ok(()) => self.accept(id, subscription),
-                Err(refusal) => {
-                    self.unindex(&subscription);
-                    self.refuse(id, subscription.consumer.peer, refusal);
-                }
+            match self.admit(&request) {
+                Ok(()) => self.accept(request, clock),
+                Err(refusal) => self.refuse(request, refusal),
             }
         }
     }
 
-    /// Refuses the waiting consumers whose node satisfies `is_refused`.
-    fn refuse_waiting(
-        &mut self,
-        refusal: &SubscriptionRefusal,
-        is_refused: impl Fn(&PeerId) -> bool,
-    ) {
-        let refused: Vec<SubscriptionId> = self
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| is_refused(&waiting.consumer.peer))
-            .map(|(&id, _)| id)
-            .collect();
-        for id in refused {
-            if let Some(waiting) = self.waiting.remove(&id) {
-                self.unindex(&waiting);
-                self.refuse(id, waiting.consumer.peer, refusal.clone());
+    /// Ends the subscriptions and the waiting requests of a node.
+    fn reject(&mut self, peer: PeerId) {
+        for id in Vec::from_iter(self.subscriptions.of_peer(peer)) {
+            match self.subscriptions.remove_waiting(id) {
+                Some(request) => self.refuse(request, SubscriptionRefusal::Rejected),
+                None => self.disconnect(id, CloseCode::STREAM_REJECTED, LossCause::Rejected),
             }
         }
     }
 
-    fn unindex(&mut self, subscription: &Subscription) {
-        self.by_consumer.remove(&subscription.consumer);
-    }
-
-    /// Removes a subscription or waiting request.
-    fn remove(&mut self, id: SubscriptionId, code: Option<CloseCode>) {
-        if let Some(waiting) = self.waiting.remove(&id) {
-            self.unindex(&waiting);
+    /// Removes a subscription with its queued messages, or a waiting request. Returns its channel.
+    fn remove(&mut self, id: SubscriptionId, code: Option<CloseCode>) -> Option<C> {
+        if let Some(request) = self.subscriptions.remove_waiting(id) {
+            return Some(request.channel);
         }
-        let Some(subscription) = self.subscriptions.remove(&id) else {
-            return;
-        };
-        self.unindex(&subscription);
-        self.best_effort.remove(&id);
-        self.stopped.remove(&id);
-        if let Some(criteria) = &subscription.criteria
-            && let Some(number) = self.criteria.find(criteria)
-            && let Some(count) = self.criteria.get_mut(number)
-        {
-            *count -= 1;
-            if *count == 0 {
-                self.criteria.remove(number);
-            }
+        let subscription = self.subscriptions.remove(id)?;
+        if let MessageSource::Queue(cursor) = &subscription.source {
+            self.queue.leave(id, subscription.selected, cursor);
         }
+        if let Some(number) = subscription.selected {
+            self.queue.selected.release(number);
+        }
+        self.rule.record(id, ReadState::Reading);
         let peer = subscription.consumer.peer;
         let reason = code.map(UnsubscribeReason::of);
-        self.outputs
-            .push_back(Output::Event(Event::Unsubscribed { id, peer, reason }));
+        self.emit(Event::Unsubscribed { id, peer, reason });
+        Some(subscription.channel)
     }
 
-    /// Calls `update` with the consumer of `id`, if that is an ordinary subscription.
-    fn update_losses(&mut self, id: SubscriptionId, update: impl FnOnce(&mut Losses, ConsumerKey)) {
+    /// Records that a subscription ends against the will of its consumer.
+    fn interrupt(&mut self, id: SubscriptionId, cause: LossCause) {
         if let Some(losses) = &mut self.losses
-            && let Some(subscription) = self.subscriptions.get(&id)
-            && !self.best_effort.contains(&id)
+            && let Some(subscription) = self.subscriptions.accepted().get(&id)
+            && !subscription.is_best_effort()
         {
-            update(losses, subscription.consumer);
+            losses.interrupt(subscription.consumer, cause);
         }
+    }
+
+    fn lose(&mut self, id: SubscriptionId) {
+        self.interrupt(id, LossCause::ConnectionLost);
+        self.remove(id, None);
     }
 
     fn disconnect(&mut self, id: SubscriptionId, code: CloseCode, cause: LossCause) {
-        if self.subscriptions.contains_key(&id) || self.waiting.contains_key(&id) {
-            self.update_losses(id, |losses, consumer| losses.interrupt(consumer, cause));
-            self.outputs.push_back(Output::Disconnect { id, code });
-            self.remove(id, Some(code));
-        }
+        self.interrupt(id, cause);
+        let channel = self.remove(id, Some(code));
+        self.outputs
+            .extend(channel.map(|channel| Output::Disconnect(channel, code)));
     }
 
-    /// Ends the drain by disconnecting the remaining consumers.
-    fn abort(&mut self) {
-        for id in Vec::from_iter(self.subscriptions.keys().copied()) {
-            // The consumer loses its queued messages, so the close code must not indicate a clean
-            // end.
-            self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::DrainExpired);
+    /// Stops accepting messages and subscriptions. The writers still take the queued messages.
+    fn retire(&mut self, now: Instant) {
+        if self.is_closed() {
+            return;
+        }
+        let until = now + self.config.drain_timeout;
+        self.phase = Phase::Draining { until };
+        self.outputs.push_back(Output::Drain);
+        while let Some(request) = self.subscriptions.pop_waiting() {
+            self.refuse(request, SubscriptionRefusal::ShuttingDown);
+        }
+        self.wake_handles();
+        self.woken.extend(self.queue.take_idle());
+    }
+
+    /// Disconnects the remaining consumers of a drain.
+    fn abort(&mut self, code: CloseCode) {
+        while let Some(&id) = self.subscriptions.accepted().keys().next() {
+            self.disconnect(id, code, LossCause::DrainExpired);
         }
     }
 
@@ -484,172 +529,59 @@ impl ProducerMachine {
             return;
         }
         // Liveness: the consumer may never read again, and no limit ends the wait of `close`.
-        if self.config.disconnect_lagging {
-            for id in std::mem::take(&mut self.stopped) {
-                self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::Stopped);
-            }
+        while self.config.disconnect_lagging
+            && let Some(id) = self.rule.first_stopped()
+        {
+            self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::Stopped);
         }
-        if self.used_slots() == 0
+        if self.subscriptions.used_slots() == 0
             && let Some(losses) = self.losses.take()
         {
             let result = losses.any().map_or(Ok(()), Err);
             self.outputs.push_back(Output::Closed(result));
         }
-        if self.subscriptions.is_empty() {
+        if self.subscriptions.accepted().is_empty() {
             self.phase = Phase::Ended;
             self.outputs.push_back(Output::Ended);
         }
     }
-}
 
-impl smalti_base::Machine for ProducerMachine {
-    type Input = Input;
-    type Output = Output;
-
-    fn handle(&mut self, now: Instant, input: Input) {
-        match input {
-            Input::Subscribe {
-                id,
-                peer,
-                request,
-                message_type,
-                accepted,
-            } => match self.admit(&request, message_type.as_ref(), accepted) {
-                Ok(()) => self.subscribe(id, peer, &request),
-                Err(refusal) => self.refuse(id, peer, refusal),
-            },
-            Input::PredicateResults(results) => {
-                let rejected: Vec<SubscriptionId> = self
-                    .subscriptions
-                    .iter()
-                    .filter(|(_, subscription)| {
-                        results.get(&subscription.consumer.peer) == Some(&false)
-                    })
-                    .map(|(&id, _)| id)
-                    .collect();
-                for id in rejected {
-                    self.disconnect(id, CloseCode::STREAM_REJECTED, LossCause::Rejected);
-                }
-                self.refuse_waiting(&SubscriptionRefusal::Rejected, |peer| {
-                    results.get(peer) == Some(&false)
-                });
-            }
-            Input::Started(id, start) => {
-                self.update_losses(id, |losses, consumer| losses.start(consumer, start));
-            }
-            Input::Ended(id) => self.remove(id, None),
-            Input::Lost(id) => {
-                let cause = LossCause::ConnectionLost;
-                self.update_losses(id, |losses, consumer| losses.interrupt(consumer, cause));
-                self.remove(id, None);
-            }
-            Input::Leave(id) => {
-                if self.subscriptions.contains_key(&id) {
-                    self.outputs.push_back(Output::Finish(id));
-                } else {
-                    self.remove(id, None);
-                }
-            }
-            Input::Reported(id, ReadState::Stopped) if self.subscriptions.contains_key(&id) => {
-                self.stopped.insert(id);
-            }
-            Input::Reported(id, _) => {
-                self.stopped.remove(&id);
-            }
-            Input::Evicted(id) => {
-                self.disconnect(id, CloseCode::STREAM_TOO_SLOW, LossCause::TooSlow);
-            }
-            Input::HistoryExceeded(id) => {
-                let cause = LossCause::HistoryExceeded;
-                self.update_losses(id, |losses, ConsumerKey { peer, .. }| {
-                    losses.record(Loss { peer, cause });
-                });
-            }
-            Input::Unanswered(peer) => {
-                if let Some(losses) = &mut self.losses {
-                    losses.record_unanswered(peer);
-                }
-            }
-            Input::Closing => self.is_closing = true,
-            Input::NotClosing => {
-                if std::mem::take(&mut self.is_closing)
-                    && let Phase::Draining { until } = &mut self.phase
-                {
-                    *until = now + self.config.drain_timeout;
-                }
-            }
-            Input::Abort if matches!(self.phase, Phase::Draining { .. }) => self.abort(),
-            Input::Abort => {}
-            Input::Retire => {
-                if self.phase == Phase::Serving {
-                    self.phase = Phase::Draining {
-                        until: now + self.config.drain_timeout,
-                    };
-                    self.outputs.push_back(Output::Drain);
-                    self.refuse_waiting(&SubscriptionRefusal::ShuttingDown, |_| true);
-                }
-            }
-        }
-        // Admit waiting consumers last, so that they cannot take the slot of a consumer that is
-        // resubscribing.
-        self.admit_waiting();
-        self.advance_drain();
-    }
-
-    fn handle_timeout(&mut self, now: Instant) {
-        if self.poll_timeout().is_some_and(|(until, _)| until <= now) {
-            self.abort();
-            self.advance_drain();
-        }
-    }
-
-    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        match self.phase {
-            Phase::Draining { until } if !self.is_closing => Some((until, "drain")),
-            Phase::Serving | Phase::Draining { .. } | Phase::Ended => None,
-        }
-    }
-
-    fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
-    }
-
-    fn check_invariants(&self) {
-        assert_eq!(
-            self.subscriptions.len() + self.waiting.len(),
-            self.by_consumer.len(),
-            "a consumer has at most one subscription"
-        );
+    /// Panics if an invariant is violated.
+    pub fn check_invariants(&self) {
+        let subscriptions = &self.subscriptions;
+        subscriptions.check_invariants();
+        let used_slots = subscriptions.used_slots();
         assert!(
-            self.waiting.is_empty() || self.used_slots() >= self.max_consumers(),
+            subscriptions.waiting().is_empty() || used_slots >= self.max_consumers(),
             "no consumer waits while a slot is free"
         );
         assert!(
-            self.waiting.len() <= self.config.max_waiting.min(WAITING_MAX),
+            subscriptions.waiting().len() <= self.config.max_waiting.min(WAITING_MAX),
             "the waiting list is within its limit"
         );
-        let mut criteria = BTreeMap::<&Criteria, usize>::new();
-        for subscription in self.subscriptions.values() {
-            if let Some(one) = &subscription.criteria {
-                *criteria.entry(one).or_default() += 1;
-            }
-        }
-        let counted = |(one, number)| Some((one, *self.criteria.get(number)?.1));
+        let best_effort = subscriptions.count(SubscriptionKind::BestEffort);
         assert!(
-            self.criteria.unindexed() <= CRITERIA_MAX
-                && criteria
-                    .into_iter()
-                    .eq(self.criteria.iter().filter_map(counted)),
+            used_slots.max(best_effort) <= self.max_consumers(),
+            "the number of subscriptions is within the limit"
+        );
+        let accepted = subscriptions.accepted();
+        let mut users = BTreeMap::new();
+        for number in accepted.values().filter_map(|it| it.selected) {
+            *users.entry(number).or_default() += 1;
+        }
+        let index = self.queue.selected.index();
+        let counted = |(_, number)| (number, self.queue.get(Some(number)).users);
+        assert!(
+            index.unindexed() <= CRITERIA_MAX && users == index.iter().map(counted).collect(),
             "the criteria counts are correct and within the limit"
         );
         assert!(
-            self.used_slots().max(self.best_effort.len()) <= self.max_consumers(),
-            "the number of subscriptions is within the limit"
+            !accepted.is_empty() || self.queue.bytes() == 0,
+            "only subscriptions occupy the queue"
         );
         assert!(
-            self.phase != Phase::Ended
-                || (self.subscriptions.is_empty() && self.poll_timeout().is_none()),
-            "an ended producer has no subscriptions or timers"
+            self.phase != Phase::Ended || accepted.is_empty(),
+            "an ended producer has no subscriptions"
         );
     }
 }

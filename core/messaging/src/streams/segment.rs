@@ -79,6 +79,7 @@ pub enum SegmentError {
 
 /// A segment being written at the end of a buffer.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 pub struct SegmentWriter {
     start: usize,
     /// The end of the last message. Any later bytes were left by an encoder that panicked.

@@ -152,7 +152,7 @@ impl Default for RuleConfig {
 }
 
 /// The rule for the slow consumers of one producer. See the [module](self).
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SlowConsumerRule {
     config: RuleConfig,
     stopped: BTreeSet<SubscriptionId>,
@@ -189,6 +189,12 @@ impl SlowConsumerRule {
             ReadState::Reading => self.stopped.remove(&id),
             ReadState::Stopped => self.stopped.insert(id),
         };
+    }
+
+    /// Returns a subscription whose consumer has stopped.
+    #[must_use]
+    pub fn first_stopped(&self) -> Option<SubscriptionId> {
+        self.stopped.first().copied()
     }
 
     /// Returns whether senders wait while an ordinary consumer reads from the history.

@@ -62,6 +62,7 @@ impl KeyHash {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 struct IndexKey {
     path: Vec<Box<str>>,
     /// The length of the prefix, or `None` for an equality.
@@ -98,6 +99,7 @@ impl ValueKind {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 struct IndexEntry<T> {
     criteria: Arc<Criteria>,
     /// The keys of the criteria, which are empty if the criteria are not indexed.
@@ -109,6 +111,7 @@ struct IndexEntry<T> {
 ///
 /// Each entry has a number, which is reused after the entry has been removed.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 pub struct CriteriaIndex<T> {
     numbers: BTreeMap<Arc<Criteria>, usize>,
     entries: Vec<Option<IndexEntry<T>>>,

@@ -8,6 +8,7 @@ use crate::datum::Datum;
 /// The fields that the criteria of one producer compare. Each field is checked only until a message
 /// has it or it has been reported. At most [`STEPS_MAX`] fields are checked.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
 pub struct MissingFields {
     known: BTreeSet<String>,
     /// The test for each field that no message has had, and whether a message has lacked it.

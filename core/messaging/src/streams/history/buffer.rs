@@ -32,6 +32,7 @@ const SEGMENT_OVERHEAD: u64 = 128;
 
 /// The segments that a producer retains in memory, oldest first.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 pub struct Buffer {
     limits: HistoryLimits,
     /// The number of bytes that are retained regardless of `limits`.
@@ -52,6 +53,7 @@ pub struct Buffer {
 }
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone))]
 struct FoldProgress {
     /// The sequence number of the first unprocessed message.
     next: u64,
@@ -61,6 +63,7 @@ struct FoldProgress {
 
 /// A sealed segment that no criteria have filtered.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 pub struct RetainedSegment {
     /// The sequence number of the first message.
     pub first: u64,
@@ -70,6 +73,15 @@ pub struct RetainedSegment {
     pub head: Bytes,
     /// The last message, if it was too long to be copied into `head`.
     pub tail: Option<Bytes>,
+}
+
+/// Segments that the fold has not processed.
+#[derive(Debug)]
+pub struct UnfoldedBatch {
+    /// The frames, each of which consists of one or two chunks.
+    pub chunks: Vec<Bytes>,
+    /// The sequence number after the segments.
+    pub end: u64,
 }
 
 impl RetainedSegment {
@@ -340,26 +352,25 @@ impl Buffer {
         Some(self.fold.as_ref()?.backlog)
     }
 
-    /// Returns about `limit` bytes of the segments that the fold has not processed, and the
-    /// sequence number after them. Each segment consists of one or two chunks. Returns `None` if
-    /// no fold is attached.
-    pub fn unprocessed(&mut self, limit: usize) -> Option<(Vec<Vec<Bytes>>, u64)> {
-        let mut segments = Vec::new();
+    /// Returns about `limit` bytes of the segments that the fold has not processed, or `None` if no
+    /// fold is attached.
+    pub fn unprocessed(&mut self, limit: usize) -> Option<UnfoldedBatch> {
+        let mut chunks = Vec::new();
         let mut len = 0;
         let mut end = self.fold.as_ref()?.next;
         for segment in self.segments_from(end) {
             if len >= limit {
                 break;
             }
-            let chunks = std::iter::once(&segment.head).chain(&segment.tail);
-            segments.push(chunks.cloned().collect());
+            chunks.push(segment.head.clone());
+            chunks.extend(segment.tail.clone());
             len += segment.len();
             end = segment.end();
         }
         // Prevent the existing segments from being merged with later ones. If a merged segment
         // spanned `end`, the fold would process some messages twice.
         self.short = 0;
-        Some((segments, end))
+        Some(UnfoldedBatch { chunks, end })
     }
 
     /// Records that the fold has processed all messages before sequence number `end`.

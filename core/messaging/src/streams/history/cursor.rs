@@ -7,6 +7,7 @@ use super::Buffer;
 /// The position of a subscription in the history. It decides when the subscription joins the live
 /// queue.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone))]
 pub struct Cursor {
     /// The sequence number of the next message to send.
     next: u64,

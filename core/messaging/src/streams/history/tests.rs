@@ -127,8 +127,8 @@ fn messages_are_not_evicted_before_the_fold_has_processed_them() {
         (buffer.messages(), buffer.backlog()),
         (50, Some(buffer.bytes()))
     );
-    let (segments, end) = buffer.unprocessed(1).unwrap();
-    assert_eq!((segments.len(), end), (1, 10));
+    let UnfoldedBatch { chunks, end } = buffer.unprocessed(1).unwrap();
+    assert_eq!((chunks.len(), end), (1, 10));
     buffer.processed(end);
     assert!(!buffer.has_from(9) && buffer.has_from(10));
     buffer.detach_fold();

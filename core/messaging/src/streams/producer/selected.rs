@@ -5,15 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::task::Waker;
 
-use smalti_messaging::datum::Datum;
-use smalti_messaging::streams::Criteria;
-use smalti_messaging::streams::criteria::CriteriaIndex;
-use smalti_messaging::streams::producer::SubscriptionId;
-
-use super::super::capacity::Capacity;
-use super::send_queue::{PushError, SendQueue};
+use super::interface::{PushError, SubscriptionId};
+use super::send_queue::SendQueue;
+use crate::datum::Datum;
+use crate::streams::Criteria;
+use crate::streams::capacity::Capacity;
+use crate::streams::criteria::CriteriaIndex;
 
 /// The sum of the sizes of several send queues.
 #[derive(Clone, Copy, Default)]
@@ -24,9 +22,11 @@ pub(super) struct QueueTotals {
 }
 
 /// One send queue for each distinct set of criteria, identified by its number in the index.
-pub(super) struct SelectedQueues {
-    index: CriteriaIndex<SendQueue>,
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct SelectedQueues<W> {
+    index: CriteriaIndex<SendQueue<W>>,
     capacity: Capacity,
+    segment_len: usize,
     /// The queue that was last borrowed mutably. Only this queue can have changed its size.
     borrowed: Option<usize>,
     /// The totals of all other queues.
@@ -35,11 +35,12 @@ pub(super) struct SelectedQueues {
     matching: Vec<usize>,
 }
 
-impl SelectedQueues {
-    pub(super) fn new(capacity: Capacity) -> Self {
+impl<W> SelectedQueues<W> {
+    pub(super) fn new(capacity: Capacity, segment_len: usize) -> Self {
         Self {
             index: CriteriaIndex::default(),
             capacity,
+            segment_len,
             borrowed: None,
             others: QueueTotals::default(),
             matching: Vec::new(),
@@ -66,15 +67,15 @@ impl SelectedQueues {
         }
     }
 
-    pub(super) fn get(&self, number: usize) -> Option<&SendQueue> {
+    pub(super) fn get(&self, number: usize) -> Option<&SendQueue<W>> {
         Some(self.index.get(number)?.1)
     }
 
-    pub(super) fn criteria(&self, number: usize) -> Option<Arc<Criteria>> {
-        Some(self.index.get(number)?.0.clone())
+    pub(super) const fn index(&self) -> &CriteriaIndex<SendQueue<W>> {
+        &self.index
     }
 
-    pub(super) fn get_mut(&mut self, number: usize) -> Option<&mut SendQueue> {
+    pub(super) fn get_mut(&mut self, number: usize) -> Option<&mut SendQueue<W>> {
         if self.borrowed != Some(number) {
             let totals = self.totals();
             let borrowed = self.size(Some(number));
@@ -87,15 +88,23 @@ impl SelectedQueues {
         self.index.get_mut(number)
     }
 
-    /// Returns the number of the queue for `criteria`, and creates the queue if necessary.
-    pub(super) fn insert(&mut self, criteria: Arc<Criteria>, segment_len: usize) -> usize {
-        self.index
-            .insert(criteria, || SendQueue::new(true, segment_len))
+    /// Adds a user to the queue for `criteria`, which is created if necessary. Returns its number.
+    pub(super) fn acquire(&mut self, criteria: &Criteria) -> usize {
+        let create = || SendQueue::new(true, self.segment_len);
+        let number = self.index.insert(Arc::new(criteria.clone()), create);
+        if let Some(queue) = self.get_mut(number) {
+            queue.users += 1;
+        }
+        number
     }
 
-    /// Removes a queue if it has no subscriptions.
-    pub(super) fn remove_if_unused(&mut self, number: usize) {
-        if self.get_mut(number).is_some_and(|queue| queue.is_unused()) {
+    /// Removes a user from a queue, and removes the queue with its last user.
+    pub(super) fn release(&mut self, number: usize) {
+        let Some(queue) = self.get_mut(number) else {
+            return;
+        };
+        queue.users -= 1;
+        if queue.users == 0 {
             self.index.remove(number);
             self.matching.clear();
         }
@@ -113,14 +122,14 @@ impl SelectedQueues {
     /// Calls `append` for each queue that [`select`](Self::select) has selected.
     pub(super) fn append(
         &mut self,
-        mut append: impl FnMut(&mut SendQueue) -> Result<(), PushError>,
+        mut append: impl FnMut(&mut SendQueue<W>) -> Result<(), PushError>,
     ) -> Result<(), PushError> {
         (0..self.matching.len())
             .try_for_each(|n| self.get_mut(self.matching[n]).map_or(Ok(()), &mut append))
     }
 
     /// Takes the idle writers of the selected queues.
-    pub(super) fn take_idle(&mut self) -> impl Iterator<Item = BTreeMap<SubscriptionId, Waker>> {
+    pub(super) fn take_idle(&mut self) -> impl Iterator<Item = BTreeMap<SubscriptionId, W>> {
         let index = &mut self.index;
         let matching = self.matching.iter();
         matching.filter_map(move |number| Some(std::mem::take(&mut index.get_mut(*number)?.idle)))

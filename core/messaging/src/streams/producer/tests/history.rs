@@ -1,32 +1,28 @@
 //! Tests of history replay for late, slow and reconnecting consumers.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use proptest::prelude::*;
-use smalti_base::time::Duration;
 use smalti_base::wire::FrameBuffer;
-use smalti_messaging::datum::Raw;
-use smalti_messaging::streams::history::{Buffer, HistoryLimits, Replay};
-use smalti_messaging::streams::segment::{
-    FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker,
-};
-use smalti_messaging::streams::{Marker, ProducerInstance, ProducerPosition, StartAt};
 
 use super::*;
-use crate::streams::shared::selects;
+use crate::streams::Marker;
+use crate::streams::history::{Buffer, HistoryLimits, Replay};
+use crate::streams::segment::{FRAME_LEN_MAX, Progress, SEGMENT_LEN, Segment, parse_marker};
 
-const INSTANCE: ProducerInstance = ProducerInstance::from_bytes([1; 32]);
-
-fn with_history(history: HistoryLimits, segment_len: usize, spare: u64) -> Fanout {
-    let fanout = Fanout::new(20, segment_len, false);
-    fanout.lock().all.history = Some(Buffer::new(history, spare));
-    fanout.set_online(true);
-    fanout
+fn with_history(history: HistoryLimits, segment_len: usize, spare: u64) -> TestProducer {
+    let mut producer = TestProducer::online(Config {
+        segment_len,
+        ..buffered(20)
+    });
+    producer.machine.queue.all.history = Some(Buffer::new(history, spare));
+    producer
 }
 
 fn replay(criteria: Option<Criteria>) -> Replay {
-    Replay::new(criteria, selects::<Raw>)
+    Replay::new(criteria, |criteria, encoded| {
+        Some(criteria.matches(&Raw(encoded)))
+    })
 }
 
 /// A simulated consumer that decodes the frames sent to it.
@@ -54,10 +50,8 @@ impl SimulatedConsumer {
         }
     }
 
-    fn begin(&mut self, fanout: &Fanout, start_at: &StartAt, now: WallTime) -> u64 {
-        let criteria = self.criteria.as_ref();
-        let first = fanout.subscribe_from(self.id, criteria, start_at, now);
-        let first = first.expect("the producer has a history");
+    fn begin(&mut self, producer: &mut TestProducer, start_at: StartAt) -> u64 {
+        let first = producer.subscribe_at(self.id, self.criteria.clone(), start_at);
         self.replay = replay(self.criteria.clone());
         self.is_live = false;
         first
@@ -70,10 +64,12 @@ impl SimulatedConsumer {
     }
 
     /// Takes one batch, and returns `false` if none is available.
-    fn take(&mut self, fanout: &Fanout, limit: usize) -> bool {
-        let cx = Context::from_waker(Waker::noop());
+    fn take(&mut self, producer: &mut TestProducer, limit: usize) -> bool {
         let mut frames = Vec::new();
-        match fanout.poll_take(&cx, self.id, limit, &mut frames) {
+        match producer
+            .machine
+            .poll_take(self.id, &TestTask::Writer(self.id), limit, &mut frames)
+        {
             Poll::Ready(NextBatch::Segments(_)) => {}
             Poll::Ready(NextBatch::Buffered {
                 from,
@@ -111,15 +107,14 @@ impl SimulatedConsumer {
         true
     }
 
-    fn take_all(&mut self, fanout: &Fanout) {
-        while self.take(fanout, BATCH_LEN) {}
+    fn take_all(&mut self, producer: &mut TestProducer) {
+        while self.take(producer, BATCH_LEN) {}
     }
 }
 
-fn push(fanout: &Fanout, message: &'static str, at: WallTime) {
-    fanout
-        .push(&Raw(Bytes::from_static(message.as_bytes())), true, || at)
-        .unwrap();
+fn push(producer: &mut TestProducer, message: &'static str) {
+    let sent = producer.send(&Raw(message.into()), SendMode::HasWaited);
+    sent.expect("the producer is open");
 }
 
 #[derive(Clone, Debug)]
@@ -152,8 +147,7 @@ proptest! {
         ),
     ) {
         const RETAINED: u64 = 60;
-        let fanout = with_history(HistoryLimits::last(RETAINED), 200, 400);
-        let mut now = WallTime::from_micros(1);
+        let mut producer = with_history(HistoryLimits::last(RETAINED), 200, 400);
         let mut consumers: Vec<SimulatedConsumer> = (0..3)
             .map(|n| SimulatedConsumer::new(n, (n == 1).then(|| Criteria::field("").starts_with("a"))))
             .collect();
@@ -164,31 +158,31 @@ proptest! {
         for step in steps {
             match step {
                 HistoryStep::Push(count) => for _ in 0..count {
-                    push(&fanout, if sent.is_multiple_of(7) { "a message" } else { "b" }, now);
+                    push(&mut producer, if sent.is_multiple_of(7) { "a message" } else { "b" });
                     sent += 1;
                 },
                 HistoryStep::Take(n, limit) => {
                     if connected.get(&n) == Some(&true) {
-                        consumers[n].take(&fanout, limit);
+                        consumers[n].take(&mut producer, limit);
                     }
                 }
                 HistoryStep::ToggleConnection(n) => {
                     let consumer = &mut consumers[n];
                     let is_connected = connected.entry(n).or_default();
                     if *is_connected {
-                        fanout.unsubscribe(consumer.id);
+                        producer.unsubscribe(consumer.id);
                     } else {
                         consumer.id = SubscriptionId(next_id);
                         next_id += 1;
                         let (kind, last) = begins[n];
                         let first = if began[n].is_some() {
                             let position = ProducerPosition { instance: INSTANCE, next: consumer.progress.next() };
-                            consumer.begin(&fanout, &StartAt::At(position), now)
+                            consumer.begin(&mut producer, StartAt::At(position))
                         } else {
                             match kind {
-                                0 => fanout.subscribe(consumer.id, consumer.criteria.clone()),
-                                1 => consumer.begin(&fanout, &StartAt::Last(last), now),
-                                _ => consumer.begin(&fanout, &StartAt::Oldest, now),
+                                0 => producer.subscribe(consumer.id, consumer.criteria.clone()),
+                                1 => consumer.begin(&mut producer, StartAt::Last(last)),
+                                _ => consumer.begin(&mut producer, StartAt::Oldest),
                             }
                         };
                         if began[n].is_none() {
@@ -207,8 +201,8 @@ proptest! {
                     }
                     *is_connected = !*is_connected;
                 }
-                HistoryStep::SwitchToHistory(n) => fanout.lock().switch_to_history(consumers[n].id),
-                HistoryStep::Wait(millis) => now = now + Duration::from_millis(millis),
+                HistoryStep::SwitchToHistory(n) => producer.machine.switch_to_history(consumers[n].id),
+                HistoryStep::Wait(millis) => producer.clock.elapsed += Duration::from_millis(millis),
             }
             for consumer in &mut consumers {
                 // Only evicted messages may be missing.
@@ -221,7 +215,7 @@ proptest! {
             if connected.get(&n) != Some(&true) {
                 continue;
             }
-            consumer.take_all(&fanout);
+            consumer.take_all(&mut producer);
             let is_wanted = |message: &u64| consumer.criteria.is_none() || message.is_multiple_of(7);
             let first = began[n].unwrap();
             let due: Vec<u64> = (first..sent)
@@ -234,34 +228,31 @@ proptest! {
             }
         }
         // All consumers have caught up, so the queue is empty.
-        prop_assert_eq!(fanout.lock().all.messages(), 0);
+        prop_assert_eq!(producer.machine.queue.all.messages(), 0);
     }
 }
 
 #[test]
 fn a_late_consumer_receives_the_history_in_several_batches() {
-    let fanout = with_history(HistoryLimits::last(1_000), 200, 0);
-    (0..100).for_each(|_| push(&fanout, "a message", WallTime::default()));
+    let mut producer = with_history(HistoryLimits::last(1_000), 200, 0);
+    (0..100).for_each(|_| push(&mut producer, "a message"));
     let mut late = SimulatedConsumer::new(0, None);
-    late.begin(&fanout, &StartAt::Oldest, WallTime::default());
-    while late.take(&fanout, 300) {}
+    late.begin(&mut producer, StartAt::Oldest);
+    while late.take(&mut producer, 300) {}
     assert_eq!(late.received, (0..100).collect::<Vec<u64>>());
 }
 
 #[test]
 fn messages_without_consumers_are_retained_and_never_fill_the_queue() {
-    let fanout = with_history(HistoryLimits::last(1_000), SEGMENT_LEN, 0);
+    let mut producer = with_history(HistoryLimits::last(1_000), SEGMENT_LEN, 0);
     for _ in 0..2_000 {
         let message = Raw(Bytes::from_static(b"x"));
-        fanout.push(&message, false, WallTime::default).unwrap();
+        producer.send(&message, SendMode::CanWait).unwrap();
     }
     let mut late = SimulatedConsumer::new(0, None);
-    assert_eq!(
-        late.begin(&fanout, &StartAt::Oldest, WallTime::default()),
-        1_000
-    );
+    assert_eq!(late.begin(&mut producer, StartAt::Oldest), 1_000);
     late.progress = Progress::new(1_000);
-    late.take_all(&fanout);
+    late.take_all(&mut producer);
     assert_eq!(late.received, (1_000..2_000).collect::<Vec<u64>>());
     assert!(late.is_live);
 }
@@ -272,57 +263,47 @@ fn the_age_limit_applies_to_retained_messages() {
         age: Duration::from_secs(10),
         ..HistoryLimits::last(1_000)
     };
-    let fanout = with_history(history, SEGMENT_LEN, 1 << 20);
-    let at = |seconds| WallTime::default() + Duration::from_secs(seconds);
-    for seconds in 0..20 {
-        push(&fanout, "x", at(seconds));
+    let mut producer = with_history(history, SEGMENT_LEN, 1 << 20);
+    for _ in 0..20 {
+        push(&mut producer, "x");
+        producer.clock.elapsed += Duration::from_secs(1);
     }
     let mut late = SimulatedConsumer::new(0, None);
-    assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(20)), 10);
-    assert_eq!(late.begin(&fanout, &StartAt::Last(3), at(20)), 17);
-    assert_eq!(late.begin(&fanout, &StartAt::Oldest, at(100)), 20);
+    assert_eq!(late.begin(&mut producer, StartAt::Oldest), 10);
+    assert_eq!(late.begin(&mut producer, StartAt::Last(3)), 17);
+    producer.clock.elapsed = Duration::from_secs(100);
+    assert_eq!(late.begin(&mut producer, StartAt::Oldest), 20);
 }
 
 #[test]
 fn short_segments_are_merged() {
-    let fanout = with_history(HistoryLimits::last(10_000), SEGMENT_LEN, 0);
+    let mut producer = with_history(HistoryLimits::last(10_000), SEGMENT_LEN, 0);
     let mut live = SimulatedConsumer::new(0, None);
-    fanout.subscribe(live.id, None);
+    producer.subscribe(live.id, None);
     for _ in 0..1_000 {
-        push(&fanout, "x", WallTime::default());
-        live.take_all(&fanout);
+        push(&mut producer, "x");
+        live.take_all(&mut producer);
     }
-    let retained = fanout.retained().unwrap();
-    assert_eq!(retained.messages, 1_000);
-    assert!(retained.bytes < 15_000, "{retained:?}");
+    let retained = producer.machine.history().unwrap();
+    assert_eq!(retained.messages(), 1_000);
+    assert!(retained.bytes() < 15_000, "{}", retained.bytes());
 }
 
 #[test]
 fn large_messages_are_retained_without_a_copy_and_can_be_replayed_alone() {
-    let fanout = with_history(HistoryLimits::last(10), SEGMENT_LEN, 0);
+    let mut producer = with_history(HistoryLimits::last(10), SEGMENT_LEN, 0);
     let long = Bytes::from(vec![7; ZERO_COPY_LEN_MIN]);
-    push(&fanout, "short", WallTime::default());
-    fanout
-        .push(&Raw(long.clone()), false, WallTime::default)
+    push(&mut producer, "short");
+    producer
+        .send(&Raw(long.clone()), SendMode::CanWait)
         .unwrap();
     let mut late = SimulatedConsumer::new(0, None);
-    assert_eq!(
-        late.begin(&fanout, &StartAt::Last(1), WallTime::default()),
-        1
-    );
+    assert_eq!(late.begin(&mut producer, StartAt::Last(1)), 1);
     late.progress = Progress::new(1);
-    late.take_all(&fanout);
+    late.take_all(&mut producer);
     assert_eq!(late.received, [1]);
-    assert_eq!(
-        late.begin(&fanout, &StartAt::Oldest, WallTime::default()),
-        0
-    );
-    let cx = Context::from_waker(Waker::noop());
+    assert_eq!(late.begin(&mut producer, StartAt::Oldest), 0);
     let mut frames = Vec::new();
-    assert!(
-        fanout
-            .poll_take(&cx, late.id, BATCH_LEN, &mut frames)
-            .is_ready()
-    );
+    assert!(producer.poll_take(late.id, &mut frames).is_ready());
     assert_eq!(frames[1].as_ptr(), long.as_ptr());
 }

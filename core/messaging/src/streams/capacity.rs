@@ -1,10 +1,8 @@
 //! The capacity limits of message queues.
 
-use crate::runtime::Variation;
-
 /// The size in bytes at which every queue is full, regardless of its message limit. A queue can
 /// exceed this size by one message.
-pub(super) const BYTES_MAX: usize = 64 << 20;
+pub const BYTES_MAX: usize = 64 << 20;
 
 /// The number of small messages that can be enqueued after a single capacity check.
 pub(super) const SMALL_BATCH_COUNT: u64 = 16;
@@ -14,7 +12,7 @@ pub(super) const SMALL_MESSAGE_LEN: usize = 1_024;
 
 /// The capacity of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Capacity {
+pub struct Capacity {
     messages: u64,
     /// While the queue holds fewer bytes than this, it accepts messages beyond the `messages`
     /// limit.
@@ -40,16 +38,18 @@ impl From<usize> for Capacity {
 
 impl Capacity {
     /// Returns a capacity of `messages` messages. Zero is treated as one.
-    pub(super) const fn of(messages: usize) -> Self {
+    #[must_use]
+    pub const fn of(messages: usize) -> Self {
         Self {
             messages: if messages == 0 { 1 } else { messages as u64 },
             bytes: 0,
         }
     }
 
-    /// Applies the simulator's [`Variation`] if this is the default capacity.
-    pub(super) fn varied(self, variation: Variation) -> Self {
-        let messages = variation.queue_len.filter(|_| self == Self::default());
+    /// Applies the simulator's number of `messages` if this is the default capacity.
+    #[must_use]
+    pub fn varied(self, messages: Option<usize>) -> Self {
+        let messages = messages.filter(|_| self == Self::default());
         messages.map_or(self, Self::of)
     }
 
@@ -59,7 +59,8 @@ impl Capacity {
     }
 
     /// Returns whether a queue with this number of messages and bytes is full.
-    pub(super) const fn is_reached(self, messages: u64, bytes: usize) -> bool {
+    #[must_use]
+    pub const fn is_reached(self, messages: u64, bytes: usize) -> bool {
         bytes >= BYTES_MAX || (self.is_long(messages) && bytes >= self.bytes)
     }
 }

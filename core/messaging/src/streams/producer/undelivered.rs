@@ -1,11 +1,11 @@
 //! Collects the messages that no subscription has taken, for the application's undelivered sink.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
 #[derive(Default)]
+#[cfg_attr(test, derive(Clone))]
 pub(super) struct Undelivered {
     /// For each message that no subscription has taken yet, the number of send queues that contain
     /// it. The key is the message's sequence number.
@@ -13,7 +13,6 @@ pub(super) struct Undelivered {
     /// The encoded messages that no subscription will take.
     queue: VecDeque<Bytes>,
     bytes: usize,
-    waker: Option<Waker>,
 }
 
 impl Undelivered {
@@ -54,26 +53,12 @@ impl Undelivered {
     fn push(&mut self, encoded: Bytes) {
         self.bytes += encoded.len();
         self.queue.push_back(encoded);
-        self.wake();
     }
 
-    /// Wakes the task that forwards undelivered messages.
-    pub(super) fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-
-    /// Polls for the next message. Returns `None` if the queue is empty and `is_over` is set.
-    pub(super) fn poll_take(&mut self, cx: &Context<'_>, is_over: bool) -> Poll<Option<Bytes>> {
-        if let Some(encoded) = self.queue.pop_front() {
-            self.bytes -= encoded.len();
-            return Poll::Ready(Some(encoded));
-        }
-        if is_over {
-            return Poll::Ready(None);
-        }
-        self.waker = Some(cx.waker().clone());
-        Poll::Pending
+    /// Removes and returns the oldest message.
+    pub(super) fn pop(&mut self) -> Option<Bytes> {
+        let encoded = self.queue.pop_front()?;
+        self.bytes -= encoded.len();
+        Some(encoded)
     }
 }

@@ -2,57 +2,35 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::task::Waker;
 
 use bytes::{Bytes, BytesMut};
 use smalti_base::time::WallTime;
 use smalti_base::wire::FRAME_HEADER_LEN;
-use smalti_messaging::datum::EncodeError;
-use smalti_messaging::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
-use smalti_messaging::streams::producer::SubscriptionId;
-use smalti_messaging::streams::segment::{DatumTooLarge, Header, Segment, SegmentWriter};
-use smalti_messaging::streams::slow_consumers::SEGMENT_COST;
 
-use super::super::capacity::SMALL_MESSAGE_LEN;
+use super::interface::{PushError, SubscriptionId};
 use super::undelivered::Undelivered;
+use crate::streams::capacity::SMALL_MESSAGE_LEN;
+use crate::streams::history::{BLOCK_LEN, Buffer, RetainedSegment, SEGMENT_SPAN};
+use crate::streams::segment::{Header, Segment, SegmentWriter};
+use crate::streams::slow_consumers::SEGMENT_COST;
 
 /// The maximum number of full blocks that are retained for reuse. With the default settings, this
 /// many blocks can store all data that is in the queue and in the transport's buffers.
 const SPARE_BLOCKS_MAX: usize = 10;
 
-/// The reason why a message was not queued.
-#[derive(Debug)]
-pub(in super::super) enum PushError {
-    /// The producer is offline.
-    Offline,
-    /// The queue is full.
-    Full,
-    /// The producer has ended.
-    Closed,
-    Encode(EncodeError),
-    TooLarge(DatumTooLarge),
-}
-
-impl From<DatumTooLarge> for PushError {
-    fn from(error: DatumTooLarge) -> Self {
-        Self::TooLarge(error)
-    }
-}
-
 /// The position of a subscription in its send queue.
-pub(super) struct Cursor {
-    /// The number of the send queue, if the subscription has criteria.
-    pub(super) selected: Option<usize>,
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct QueueCursor {
     /// The sequence number at which the subscription has joined the queue.
-    pub(super) first: u64,
+    first: u64,
     /// The number of the next segment to take.
-    pub(super) segment: u64,
+    segment: u64,
     /// The number of the segment before which the subscription ends, if the consumer is leaving.
     pub(super) until: Option<u64>,
-    pub(super) is_best_effort: bool,
 }
 
-pub(super) struct SendQueue {
+#[cfg_attr(test, derive(Clone))]
+pub(super) struct SendQueue<W> {
     /// Whether the queue is filtered by criteria and writes selected segments.
     selected: bool,
     /// The size in bytes at which a segment is full.
@@ -82,22 +60,22 @@ pub(super) struct SendQueue {
     longest: usize,
     /// The number of subscriptions that receive new messages.
     receivers: usize,
-    /// The number of all subscriptions, including those that are leaving.
-    cursors: usize,
+    /// The number of subscriptions with the queue's criteria, even if they read from the history.
+    pub(super) users: usize,
     /// The size of the last sealed segment.
     last_len: usize,
     /// The wakers of writers that have nothing to send.
-    pub(super) idle: BTreeMap<SubscriptionId, Waker>,
+    pub(super) idle: BTreeMap<SubscriptionId, W>,
     /// The history, which also retains segments that every subscription has taken.
     pub(super) history: Option<Buffer>,
 }
 
 /// The messages that a subscription has yet to take.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) struct Queued {
     pub(super) messages: u64,
     pub(super) bytes: usize,
-    /// See [`Backlog::oldest`](smalti_messaging::streams::slow_consumers::Backlog::oldest).
+    /// See [`Backlog::oldest`](crate::streams::slow_consumers::Backlog::oldest).
     pub(super) oldest: Option<u64>,
     /// The sequence number of the last message that was ever queued for the subscription.
     pub(super) last_sent: Option<u64>,
@@ -109,6 +87,7 @@ struct SegmentTotals {
     bytes: u64,
 }
 
+#[cfg_attr(test, derive(Clone))]
 struct SealedSegment {
     head: Bytes,
     /// The last message, if it was not copied into `head`.
@@ -120,7 +99,7 @@ struct SealedSegment {
     preceding: SegmentTotals,
     /// The number of subscriptions that have not taken the segment.
     pending_readers: usize,
-    /// Whether any subscription has taken the segment, other than a best-effort one.
+    /// Whether the messages have been counted as delivered.
     taken: bool,
 }
 
@@ -142,7 +121,7 @@ impl SealedSegment {
     }
 }
 
-impl SendQueue {
+impl<W> SendQueue<W> {
     pub(super) fn new(selected: bool, segment_len: usize) -> Self {
         Self {
             selected,
@@ -160,7 +139,7 @@ impl SendQueue {
             covered: 0,
             longest: 0,
             receivers: 0,
-            cursors: 0,
+            users: 0,
             last_len: 0,
             idle: BTreeMap::new(),
             history: None,
@@ -176,10 +155,6 @@ impl SendQueue {
     /// Returns whether the queue needs new messages, for a subscription or for the history.
     pub(super) const fn needs_messages(&self) -> bool {
         self.receivers > 0 || self.history.is_some()
-    }
-
-    pub(super) const fn is_unused(&self) -> bool {
-        self.cursors == 0
     }
 
     /// Returns the number of messages that some subscription has not taken.
@@ -199,12 +174,12 @@ impl SendQueue {
     }
 
     /// Returns the number of the next segment to be sealed.
-    pub(super) fn end(&self) -> u64 {
+    fn end(&self) -> u64 {
         self.first_sealed + self.sealed.len() as u64
     }
 
     /// Returns the messages that a subscription has yet to take.
-    pub(super) fn backlog(&self, cursor: &Cursor) -> Queued {
+    pub(super) fn backlog(&self, cursor: &QueueCursor) -> Queued {
         let preceding = |index| {
             self.sealed
                 .get(index)
@@ -419,9 +394,8 @@ impl SendQueue {
         self.sealed.push_back(sealed);
     }
 
-    /// Adds a subscription that starts at sequence number `next`, and returns the number of its
-    /// first segment.
-    pub(super) fn subscribe(&mut self, next: u64) -> u64 {
+    /// Adds a subscription that starts at sequence number `next`.
+    pub(super) fn subscribe(&mut self, next: u64) -> QueueCursor {
         self.seal();
         if self.receivers == 0 {
             // This is the only subscription, so the next segment can start at `next`. If there are
@@ -430,12 +404,15 @@ impl SendQueue {
             self.covered = next;
         }
         self.receivers += 1;
-        self.cursors += 1;
-        self.end()
+        QueueCursor {
+            first: next,
+            segment: self.end(),
+            until: None,
+        }
     }
 
     /// Ends a subscription after the currently queued messages.
-    pub(super) fn finish(&mut self, cursor: &mut Cursor) {
+    pub(super) fn finish(&mut self, cursor: &mut QueueCursor) {
         if cursor.until.is_none() {
             self.seal();
             self.receivers -= 1;
@@ -444,8 +421,11 @@ impl SendQueue {
     }
 
     /// Removes a subscription and discards its queued messages.
-    pub(super) fn unsubscribe(&mut self, cursor: &Cursor, undelivered: &mut Option<Undelivered>) {
-        self.cursors -= 1;
+    pub(super) fn unsubscribe(
+        &mut self,
+        cursor: &QueueCursor,
+        undelivered: &mut Option<Undelivered>,
+    ) {
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
             segment.pending_readers -= 1;
@@ -464,7 +444,7 @@ impl SendQueue {
     }
 
     /// Returns the first sequence number that the subscription has neither taken nor skipped.
-    pub(super) fn next_sequence(&mut self, cursor: &Cursor) -> u64 {
+    pub(super) fn next_sequence(&mut self, cursor: &QueueCursor) -> u64 {
         self.seal();
         let next_sequence = self.sealed.range(self.left(cursor)).next();
         next_sequence.map_or(self.covered, |next_sequence| {
@@ -498,7 +478,7 @@ impl SendQueue {
     }
 
     /// Returns the indexes of the sealed segments that a subscription has yet to take.
-    fn left(&self, cursor: &Cursor) -> Range<usize> {
+    fn left(&self, cursor: &QueueCursor) -> Range<usize> {
         let until = cursor.until.unwrap_or_else(|| self.end());
         if cursor.segment == until {
             // The subscription has no segments left. Return early, because its cursor may be before
@@ -510,13 +490,13 @@ impl SendQueue {
     }
 
     /// Appends about `limit` bytes of segments for a subscription to `frames`, and returns the
-    /// number of messages in them.
+    /// number of messages in them. With `undelivered`, the messages count as delivered.
     pub(super) fn take(
         &mut self,
-        cursor: &mut Cursor,
+        cursor: &mut QueueCursor,
         limit: usize,
         frames: &mut Vec<Bytes>,
-        undelivered: &mut Option<Undelivered>,
+        mut undelivered: Option<&mut Undelivered>,
     ) -> u64 {
         if cursor.segment == self.end() && cursor.until.is_none() {
             self.seal();
@@ -526,9 +506,8 @@ impl SendQueue {
         let left = self.left(cursor);
         for segment in self.sealed.range_mut(left) {
             segment.pending_readers -= 1;
-            if !cursor.is_best_effort
+            if let Some(undelivered) = &mut undelivered
                 && !std::mem::replace(&mut segment.taken, true)
-                && let Some(undelivered) = undelivered
             {
                 segment
                     .messages(self.selected)
