@@ -324,6 +324,7 @@ mutants! {
     StoppedSoleConsumerDropped: "a stopped consumer remains if the producer cannot send without it",
     LostConsumerIgnored: "`close` fails if a consumer has not acknowledged the end of the stream",
     OnlineWithoutConsumer: "a producer that needs a consumer is offline as soon as the last one has left",
+    BufferedCountsAsRead: "a consumer that only buffers messages does not cause an eviction",
     UnsyncedCatalogTrusted: "a new producer waits until its node has synced its catalog",
     InterruptedInvitationFails: "a new producer invites a node again after the close of an idle connection",
     EarlierRunNotDrained: "a consumer's backlog does not delay the next producer of the same node",

@@ -612,7 +612,7 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// producer.
     ///
     /// The default is 1,024 messages or 1 MiB, whichever is larger. Regardless of this setting, the
-    /// buffer is full at 64 MiB.
+    /// buffer holds at most 16 MiB, or a single batch.
     pub const fn with_buffer_size(mut self, messages: usize) -> Self {
         self.settings.capacity = Capacity::of(messages);
         self

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_messaging::streams::ProducerPosition;
-use smalti_messaging::streams::capacity::{BYTES_MAX, Capacity};
+use smalti_messaging::streams::capacity::{BYTES_MAX, Capacity, fits_inbox};
 use smalti_messaging::streams::consumer::{AttemptId, Span};
 use smalti_messaging::streams::history::Position;
 use smalti_messaging::streams::segment::Segment;
@@ -194,7 +194,9 @@ impl ConsumerInbox {
             *delivery = None;
             return Poll::Ready(());
         }
-        let may_push = (state.is_turn_of(attempt) && state.has_room(self.capacity))
+        let cost = delivery.as_ref().map_or(0, Delivery::cost);
+        let fits = state.has_room(self.capacity) && fits_inbox(state.messages, state.bytes, cost);
+        let may_push = (state.is_turn_of(attempt) && fits)
             || (state.draining.contains(&attempt) && state.bytes < BYTES_MAX);
         if !may_push {
             state.wait(attempt, cx);

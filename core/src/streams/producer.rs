@@ -623,8 +623,9 @@ impl<D: Datum> ProducerBuilder<D> {
     ///
     /// Sending then waits only for the fastest consumer. At the
     /// [queue limit](Self::with_queue_limit), the consumer that is furthest behind is disconnected
-    /// if another one has already received later messages and has nothing queued. Otherwise,
-    /// sending waits.
+    /// if another one has already received later messages and has room for more. Otherwise, sending
+    /// waits. Each consumer can buffer 16 MiB itself, so with a lower limit, even an equally slow
+    /// consumer can fall that far behind.
     ///
     /// A consumer has *stopped* if its buffer is full and its application has read nothing for
     /// 10 s. It is disconnected once its buffer at the producer is full too, unless all consumers

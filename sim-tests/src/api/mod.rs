@@ -177,6 +177,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::InterruptedInvitationFails
         | Mutant::SoleSlowConsumerDropped
         | Mutant::IdleTopicHeldBack
+        | Mutant::BufferedCountsAsRead
         | Mutant::StoppedSoleConsumerDropped
         | Mutant::LostConsumerIgnored => Some("api-streams"),
         Mutant::LostCallRetried

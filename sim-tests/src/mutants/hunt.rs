@@ -201,6 +201,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::IdleTopicHeldBack
         | Mutant::StoppedSoleConsumerDropped
         | Mutant::LostConsumerIgnored
+        | Mutant::BufferedCountsAsRead
         | Mutant::OnlineWithoutConsumer
         | Mutant::UnsyncedCatalogTrusted
         | Mutant::InterruptedInvitationFails

@@ -1,8 +1,15 @@
 //! The capacity limits of message queues.
 
+use smalti_base::mutant;
+
+use super::slow_consumers::QUEUE_LIMIT;
+
 /// The size in bytes at which every queue is full, regardless of its message limit. A queue can
 /// exceed this size by one message.
 pub const BYTES_MAX: usize = 64 << 20;
+
+/// The size in bytes that a consumer's inbox exceeds only with a single segment.
+const INBOX_LEN_MAX: usize = QUEUE_LIMIT / 4;
 
 /// The number of small messages that can be enqueued after a single capacity check.
 pub(super) const SMALL_BATCH_COUNT: u64 = 16;
@@ -65,9 +72,25 @@ impl Capacity {
     }
 }
 
+/// Returns whether an inbox with this number of messages and bytes can take `len` more bytes.
+///
+/// Safety: a producer cannot tell buffered messages from those that the application has read. A
+/// consumer that buffers the whole limit would cause the eviction of an equally slow one.
+#[must_use]
+pub fn fits_inbox(messages: u64, bytes: usize, len: usize) -> bool {
+    messages == 0 || bytes + len <= INBOX_LEN_MAX || mutant!(BufferedCountsAsRead)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_single_segment_exceeds_the_size_of_an_inbox() {
+        assert!(fits_inbox(0, 256, INBOX_LEN_MAX));
+        assert!(fits_inbox(1, 1, INBOX_LEN_MAX - 1));
+        assert!(!fits_inbox(1, 1, INBOX_LEN_MAX));
+    }
 
     #[test]
     fn the_default_capacity_admits_more_small_messages() {

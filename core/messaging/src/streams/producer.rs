@@ -4,7 +4,7 @@
 //!
 //! | Task | Operations | Module |
 //! | --- | --- | --- |
-//! | The worker | Passes in requests and the ends of channels, and executes the outputs | This one |
+//! | The worker | Passes in the inputs, and executes the outputs | This one |
 //! | The handles | Send messages, and close | `sending` |
 //! | The writers, the fold, the undelivered sink | Take messages | `taking` |
 //!

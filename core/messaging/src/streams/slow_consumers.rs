@@ -105,6 +105,18 @@ pub struct Backlog {
     pub oldest: Option<u64>,
     /// The sequence number of the last message that was ever queued for the subscription.
     pub last_sent: Option<u64>,
+    /// Whether the writer has transmitted all earlier messages, and waits for the next one.
+    pub is_writer_idle: bool,
+}
+
+impl Backlog {
+    /// Returns whether the consumer could receive another message now.
+    ///
+    /// Safety: an empty backlog does not suffice. The writer may have just taken a large message,
+    /// for which its consumer has no room either.
+    fn wants_more(&self) -> bool {
+        self.oldest.is_none() && (self.is_writer_idle || mutant!(BufferedCountsAsRead))
+    }
 }
 
 /// The queues of a producer. Subscriptions that read from the history have no backlog.
@@ -285,7 +297,7 @@ impl SlowConsumerRule {
     /// eviction would only lose messages. A consumer with a backlog may have stopped as well, and
     /// its report can still be in transit.
     fn may_evict_stopped(&self, backlogs: &impl Backlogs) -> bool {
-        let wants_more = |it: Backlog| it.oldest.is_none() && !self.stopped.contains(&it.id);
+        let wants_more = |it: Backlog| it.wants_more() && !self.stopped.contains(&it.id);
         self.config.disconnect_lagging
             && (!self.config.needs_consumer
                 || ordinary(backlogs).any(wants_more)
@@ -308,13 +320,13 @@ impl SlowConsumerRule {
         }
     }
 
-    /// Returns the latest message of any ordinary consumer that now has nothing to receive. A
+    /// Returns the latest message of any ordinary consumer that now waits for another one. A
     /// backlog with an older message holds back that consumer.
     ///
     /// Safety: an eviction loses messages, so another consumer must gain from it. A consumer of an
     /// idle topic has nothing to receive either, but is not waiting for these messages.
     fn starved_since(&self, backlogs: &impl Backlogs) -> Option<u64> {
-        let mut starved = ordinary(backlogs).filter(|it| it.oldest.is_none());
+        let mut starved = ordinary(backlogs).filter(Backlog::wants_more);
         if !self.config.disconnect_lagging {
             None
         } else if mutant!(SoleSlowConsumerDropped)

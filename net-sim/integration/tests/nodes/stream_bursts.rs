@@ -228,3 +228,54 @@ fn the_backlog_of_a_dropped_producer_does_not_delay_the_next_one() {
     let error = replace_the_producer_of_a_paused_consumer().unwrap_err();
     assert!(error.contains("waits for the application"), "{error}");
 }
+
+/// Sends 120 MB to a local and a remote consumer, which both process 5 MB/s.
+fn send_to_equally_slow_consumers(message_len: usize) -> Result<(), String> {
+    let messages = 120_000_000 / message_len;
+    let read = move |mut consumer: Consumer<Bytes>| async move {
+        for _ in 0..messages {
+            let message = timeout(60 * SECOND, consumer.recv()).await;
+            message.flatten().ok_or("a message is lost")?;
+            sleep(Duration::from_micros(message_len as u64 / 5)).await;
+        }
+        Ok(())
+    };
+    let simulation = Simulation::new(1).with_production_settings();
+    let simulation = simulation.host("remote", move |node| read(node.streams().consume()));
+    let simulation = simulation.host("job", move |node| async move {
+        let local = node.streams().consume();
+        let mut producer = node.streams().produce();
+        producer.when().subscribed().minimum_of(2).await?;
+        let sending = async {
+            let message = Bytes::from(vec![1; message_len]);
+            producer.send_many(vec![message; messages]).await?;
+            producer.close().await
+        };
+        let (closed, received) = join(sending, read(local)).await;
+        closed?;
+        received
+    });
+    let simulation = simulation.script(async |control| {
+        let link = LinkFaults::constant(Duration::from_millis(1)).with_bandwidth(125_000_000);
+        control.path("job", "remote", link);
+    });
+    let result = simulation
+        .without_tokio_timers()
+        .duration(600 * SECOND)
+        .run();
+    result.map(drop).map_err(|error| error.to_string())
+}
+
+#[test]
+fn equally_slow_consumers_lose_nothing() {
+    for message_len in [100_000, 16_000_000, 16 << 20] {
+        let result = send_to_equally_slow_consumers(message_len);
+        assert_eq!(result, Ok(()), "messages of {message_len} bytes");
+    }
+    Mutant::enable_on_thread(Some(Mutant::BufferedCountsAsRead));
+    let error = send_to_equally_slow_consumers(1_000_000).unwrap_err();
+    assert!(
+        error.contains("too slow") || error.contains("is lost"),
+        "{error}"
+    );
+}

@@ -46,7 +46,7 @@ pub(super) struct MessageQueue<W> {
     scratch: BytesMut,
 }
 
-/// A send queue, and the collection to which it passes the messages that nobody has taken.
+/// A send queue, and the collection to which it passes its undelivered messages.
 pub(super) struct QueueParts<'a, W> {
     pub(super) send_queue: &'a mut SendQueue<W>,
     pub(super) undelivered: &'a mut Option<Undelivered>,

@@ -65,6 +65,7 @@ impl<C, W> QueueView<'_, C, W> {
                 || self.capacity.is_reached(queued.messages, queued.bytes),
             oldest: queued.oldest,
             last_sent: queued.last_sent,
+            is_writer_idle: queued.oldest.is_none() && send_queue.idle.contains_key(&id),
         })
     }
 }

@@ -57,7 +57,10 @@ impl<C: Clone, W: Clone> ProducerMachine<C, W> {
         if is_closed || cursor.until.is_some() {
             return Poll::Ready(NextBatch::End);
         }
-        send_queue.idle.insert(id, waker.clone());
+        if send_queue.idle.insert(id, waker.clone()).is_none() {
+            // The rule may now evict a consumer that holds back this one.
+            self.wake_handles();
+        }
         Poll::Pending
     }
 

@@ -48,6 +48,7 @@ impl Backlogs for QueueModel {
             is_full: consumer.queued.len() > self.slack,
             oldest: consumer.queued.first().copied(),
             last_sent: consumer.last_sent,
+            is_writer_idle: consumer.queued.is_empty(),
         })
     }
 

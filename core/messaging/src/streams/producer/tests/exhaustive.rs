@@ -27,7 +27,7 @@ enum ProducerSetup {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ConsumerStep {
+enum SubscriptionStep {
     Subscribe,
     Take,
     /// The consumer reports that it has stopped, or that it reads again.
@@ -40,7 +40,7 @@ enum ConsumerStep {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProducerStep {
-    Consumer(usize, ConsumerStep),
+    Consumer(usize, SubscriptionStep),
     Send,
     /// The worker evaluates the condition.
     Evaluate,
@@ -134,8 +134,7 @@ impl ProducerModel {
             ProducerStep::Send if !self.is_ordinary(number) => true,
             ProducerStep::Send => {
                 let other = 1 - number;
-                let is_held_back = self.receiver(other).is_some()
-                    && self.consumers[other].position == Some(self.sent);
+                let is_held_back = self.receiver(other).is_some_and(|it| it.is_waiting);
                 let is_at_limit = victim.position.is_some_and(|it| it + 2 <= self.sent);
                 may_evict && is_held_back && (is_stopped || is_at_limit)
             }
@@ -159,14 +158,17 @@ impl ProducerModel {
                 |step, is_possible| add(ProducerStep::Consumer(number, step), is_possible);
             let has_writer = |fits: fn(WriterModel) -> bool| consumer.writer.is_some_and(fits);
             add(
-                ConsumerStep::Subscribe,
+                SubscriptionStep::Subscribe,
                 consumer.requests_left > 0 && !self.is_retired,
             );
-            add(ConsumerStep::Take, has_writer(|it| !it.is_waiting));
-            add(ConsumerStep::Report, has_writer(|_| true));
-            add(ConsumerStep::Leave, has_writer(|it| it.left_at.is_none()));
-            add(ConsumerStep::End, consumer.request.is_some());
-            add(ConsumerStep::LoseConnection, consumer.request.is_some());
+            add(SubscriptionStep::Take, has_writer(|it| !it.is_waiting));
+            add(SubscriptionStep::Report, has_writer(|_| true));
+            add(
+                SubscriptionStep::Leave,
+                has_writer(|it| it.left_at.is_none()),
+            );
+            add(SubscriptionStep::End, consumer.request.is_some());
+            add(SubscriptionStep::LoseConnection, consumer.request.is_some());
         }
         steps
     }
@@ -268,12 +270,12 @@ impl ExploredState {
         }
     }
 
-    fn apply_to_consumer(&mut self, number: usize, step: ConsumerStep) {
+    fn apply_to_consumer(&mut self, number: usize, step: SubscriptionStep) {
         let is_best_effort = !self.model.is_ordinary(number);
         let consumer = &mut self.model.consumers[number];
         let current = consumer.request.unwrap_or(id(0));
         let input = match (step, &mut consumer.writer) {
-            (ConsumerStep::Subscribe, _) => {
+            (SubscriptionStep::Subscribe, _) => {
                 // A consumer can notice a broken connection before its producer does.
                 consumer.cut_off();
                 consumer.requests_left -= 1;
@@ -287,26 +289,26 @@ impl ExploredState {
                 }
                 Input::Subscribe(Box::new(request))
             }
-            (ConsumerStep::End, _) => {
+            (SubscriptionStep::End, _) => {
                 consumer.requests_left = 0;
                 consumer.request = None;
                 consumer.writer = None;
                 Input::Ended(current)
             }
-            (ConsumerStep::LoseConnection, _) => {
+            (SubscriptionStep::LoseConnection, _) => {
                 consumer.cut_off();
                 Input::Lost(current)
             }
-            (ConsumerStep::Report, Some(writer)) => {
+            (SubscriptionStep::Report, Some(writer)) => {
                 writer.is_stopped = !writer.is_stopped;
                 let states = [ReadState::Reading, ReadState::Stopped];
                 Input::Reported(current, states[usize::from(writer.is_stopped)])
             }
-            (ConsumerStep::Leave, Some(writer)) => {
+            (SubscriptionStep::Leave, Some(writer)) => {
                 writer.left_at = Some(self.model.sent);
                 Input::Leave(current)
             }
-            (ConsumerStep::Take, _) => return self.take(number, current),
+            (SubscriptionStep::Take, _) => return self.take(number, current),
             (_, None) => unreachable!("the step requires a writer"),
         };
         self.producer.machine.handle(input, &self.producer.clock);
@@ -464,8 +466,9 @@ fn every_state_of_a_producer_that_waits_for_the_slowest_consumer_is_correct() {
 
 #[test]
 fn every_state_of_a_producer_with_a_history_is_correct() {
-    assert!(explore(ProducerSetup::History(1)) > 1_000);
-    assert!(explore(ProducerSetup::History(MESSAGES)) > 1_000);
+    for retained in 1..=smalti_base::by_tier(1, MESSAGES) {
+        assert!(explore(ProducerSetup::History(retained)) > 1_000);
+    }
 }
 
 #[test]
@@ -481,6 +484,7 @@ fn the_deliberate_bugs_are_detected() {
 
     for (mutant, violation) in [
         (Mutant::LostConsumerIgnored, "unreported loss"),
+        (Mutant::BufferedCountsAsRead, "needless eviction"),
         (Mutant::OnlineWithoutConsumer, "sent to nobody"),
         (Mutant::StoppedSoleConsumerDropped, "needless eviction"),
     ] {
