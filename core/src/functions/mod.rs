@@ -20,7 +20,8 @@
 //! - **At-most-once execution.** A function runs at most once per call, unless it is declared
 //!   [idempotent](CallerBuilder::idempotent). After an error, [`CallError::may_have_applied`]
 //!   reports whether it may have run.
-//! - **Timeouts.** Every call has a timeout, which covers its retries and is 30 s by default.
+//! - **Timeouts.** Every call has a timeout, which covers its retries and is 30 s by default. A
+//!   streamed call can instead [limit each wait](Caller::with_idle_timeout) for a later reply.
 //! - **Backpressure.** A handler limits its running and queued calls. Requests and replies are
 //!   limited to 16 MiB each.
 

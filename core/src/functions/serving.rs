@@ -51,7 +51,8 @@ pub struct CallContext {
     pub caller: PeerId,
     /// The time at which the call times out, on this node's [clock](crate::Network::clock). The
     /// function's future is dropped then, unless it runs
-    /// [to the end](super::HandlerBuilder::run_to_completion).
+    /// [to the end](super::HandlerBuilder::run_to_completion). The caller's
+    /// [idle timeout](super::Caller::with_idle_timeout) can cancel a streamed call earlier.
     pub deadline: Instant,
     /// The number of earlier attempts that were lost after a handler may have started them. Refused
     /// attempts do not count.

@@ -77,7 +77,7 @@ actions! {
     FunctionCall {
         Serve, ServeOneSlot, ServeSlotPerNode, ServeToCompletion, DropHandler, Call, CallMany,
         CallIdempotent, CallRemote, CallRouted, CallFailing, CallHastily, CallLong, CallLarge,
-        CallLater, Download, Stream, StreamSlowly, DropCallers, Probe,
+        CallLater, Download, Stream, StreamSlowly, StreamSteadily, DropCallers, Probe,
     }
 }
 
@@ -85,8 +85,8 @@ actions! {
     /// A call on a log or on its consumer group.
     LogCall {
         AppendJobs, AppendKeyed, AppendPoison, AppendInvalid, Work, FailJobs, DropJobs, StallJobs,
-        StopWorkers, MoveGroup, RejectPending, Requeue, AppendSteadily, LimitRetention, Consume,
-        TimeBacklog, TimeHotKey, TimeOutage, TimePoison, TimeRecovery,
+        ExitAtJob, StopWorkers, MoveGroup, RejectPending, Requeue, AppendSteadily, LimitRetention,
+        Consume, TimeBacklog, TimeHotKey, TimeOutage, TimePoison, TimeRecovery,
     }
 }
 

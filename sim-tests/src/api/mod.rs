@@ -186,6 +186,8 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::WithdrawnCallNotStarted
         | Mutant::ReplyRetainsSlot
         | Mutant::NodeLimitIgnored
+        | Mutant::ProgressTimesOut
+        | Mutant::SuspectedStreamAwaited
         | Mutant::GoAwayNotAwaited
         | Mutant::GoAwayEndsCalls
         | Mutant::ConnectedAfterDrain
@@ -196,6 +198,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeferredNeedsEmptyBatch
         | Mutant::UnreadKeysHideDeferred
         | Mutant::MoveRetainsRequeued
+        | Mutant::ShutdownCountsNoAttempt
         | Mutant::SubscribedBeforeStart
         | Mutant::MoveSkipsDrain => Some("api-logs"),
         _ => None,

@@ -61,7 +61,9 @@ const fn share_of(action: StepAction) -> u64 {
         | StepAction::Function(FunctionCall::Download) => 0,
         StepAction::Node(NodeAction::Pause | NodeAction::Repair)
         | StepAction::Stream(StreamCall::Stall | StreamCall::Burst)
-        | StepAction::Function(FunctionCall::StreamSlowly | FunctionCall::CallLong) => 12,
+        | StepAction::Function(
+            FunctionCall::StreamSlowly | FunctionCall::StreamSteadily | FunctionCall::CallLong,
+        ) => 12,
         _ => 35,
     }
 }
@@ -288,7 +290,7 @@ impl StepWriter<'_> {
     fn call_episode(&mut self) {
         use FunctionCall::{
             Call, CallLarge, CallLater, CallLong, CallMany, CallRemote, Download, Probe, Serve,
-            ServeOneSlot, ServeSlotPerNode, Stream, StreamSlowly,
+            ServeOneSlot, ServeSlotPerNode, Stream, StreamSlowly, StreamSteadily,
         };
         let node = self.node();
         let handler = self.other_node(node);
@@ -349,6 +351,20 @@ impl StepWriter<'_> {
                     }
                 }
                 self.add_function(node, &calls);
+            }
+            // The handler of a stream with an idle timeout fails, and the caller's node serves too.
+            65..77 => {
+                self.maybe_start_over();
+                self.add_function(handler, &[Serve]);
+                self.then_after(&[1_000]);
+                self.add_function(node, &[StreamSteadily]);
+                self.then_after(&[1_500]);
+                self.add_function(node, &[Serve]);
+                self.then_after(&[0, 400, 1_000]);
+                let fault =
+                    self.dice
+                        .pick(&[NodeAction::Crash, NodeAction::Crash, NodeAction::Freeze]);
+                self.add(handler, StepAction::Node(fault));
             }
             _ => {}
         }

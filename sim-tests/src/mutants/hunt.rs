@@ -170,6 +170,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::CallIdReused
         | Mutant::ReplyRetainsSlot
         | Mutant::NodeLimitIgnored
+        | Mutant::ProgressTimesOut
+        | Mutant::SuspectedStreamAwaited
         | Mutant::ProbesDespiteHeartbeats
         | Mutant::QueuedDespiteIdleHandler
         | Mutant::OutlierNotEjected
@@ -239,7 +241,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OutdatedRetentionApplied
         | Mutant::UnreceivedDeliveryCounted
         | Mutant::CancelledDeliveryKept
-        | Mutant::ShutdownCountsAttempt
+        | Mutant::ShutdownCountsNoAttempt
         | Mutant::DeliveryOutlivesSession
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff
@@ -279,6 +281,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::InvalidCommandForwarded
         | Mutant::CancelledUpdateSubmitted
         | Mutant::LossyCommandForwarded
+        | Mutant::CostlyEntryAppliedInline
+        | Mutant::LargeContentsFreedInline
         | Mutant::LossyUpdateWritten
         | Mutant::LossyConditionAccepted
         | Mutant::UndecodableMessageAppended
@@ -393,6 +397,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DropSkipsShutdown
         // Simulated hosts have distinct names.
         | Mutant::DefaultNameOmitsAddress
+        // No campaign has an application that writes files.
+        | Mutant::FilesUseHeadroom
+        | Mutant::RunningFileWritesIgnored
+        | Mutant::CancelledFileChangeOvertaken
         // No campaign has idle groups on a full disk.
         | Mutant::FullDiskNotCleaned
         // Few seeds abandon a snapshot whose space the same commit needs.

@@ -18,6 +18,7 @@ use smalti_base::id::PeerId;
 use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
+use super::call::CALL_TIME_MAX;
 use super::{Call, CallRefusal, IdMap, PAYLOAD_LEN_MAX, metadata_len};
 
 /// The maximum total size in bytes of the requests that a handler holds.
@@ -26,8 +27,6 @@ const REQUESTS_LEN_MAX: usize = 64 << 20;
 const REPLIES_LEN_MAX: usize = 64 << 20;
 /// The size that each call has in addition to its request or its last reply.
 const OVERHEAD: usize = 1 << 10;
-/// The maximum duration of a call, regardless of the caller's timeout.
-const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// The time before its deadline at which a call leaves the queue, in addition to two round trips.
 const REFUSAL_MARGIN: Duration = Duration::from_millis(50);
 

@@ -20,6 +20,9 @@ const RETRY_BACKOFF: Backoff =
 /// block the calls of other functions.
 pub const RUNNING_MAX: usize = 1_024;
 
+/// The maximum duration of a call, regardless of the caller's timeout.
+pub const CALL_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
+
 /// The reason why a call has ended without an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Failure {
@@ -58,13 +61,41 @@ pub struct Attempt {
     pub expects_large_reply: bool,
     /// The time by which the connection must be established.
     pub connect_by: Instant,
-    /// The deadline of the call.
+    /// The deadline of the call, or of its first reply if it has an idle timeout.
     pub deadline: Instant,
+    /// The limits of the later replies.
+    pub idle: Option<IdleTimeout>,
     /// The phases in which another handler is tried if this attempt's handler is suspected.
     pub redirect: Redirect,
 }
 
 impl Attempt {
+    /// Returns the time at which the handler must cancel the call.
+    #[must_use]
+    pub fn end(&self) -> Instant {
+        // Liveness: a stream that makes progress must outlast the deadline of its first reply.
+        let idle = self.idle.filter(|_| !mutant!(ProgressTimesOut));
+        idle.map_or(self.deadline, |idle| idle.end)
+    }
+
+    /// Returns the deadline of a wait for a later reply that begins at `now`.
+    #[must_use]
+    pub fn reply_deadline(&self, now: Instant) -> Instant {
+        self.idle
+            .map_or(self.deadline, |idle| self.end().min(now + idle.limit))
+    }
+
+    /// Returns whether a stream that has replied should fail, so that the application can resume it
+    /// at another handler. It is never retried, because a second run may yield other replies.
+    ///
+    /// A stream without an idle timeout continues, because its handler may only be paused.
+    #[must_use]
+    pub fn should_abandon(&self, candidates: &Candidates<'_>) -> bool {
+        self.idle.is_some()
+            && self.should_move(true, candidates)
+            && !mutant!(SuspectedStreamAwaited)
+    }
+
     /// Returns whether another handler should be tried. This requires that the attempt's own
     /// handler is suspected of having failed and that another handler is not.
     #[must_use]
@@ -74,6 +105,15 @@ impl Attempt {
             && !is_healthy(&self.peer)
             && candidates.handlers.iter().any(is_healthy)
     }
+}
+
+/// The limits of a streamed call after its first reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdleTimeout {
+    /// The maximum duration of each wait for a reply.
+    pub limit: Duration,
+    /// The deadline of the last reply.
+    pub end: Instant,
 }
 
 /// The phases in which an attempt may move away from a suspected handler.
@@ -142,6 +182,8 @@ pub enum RouterAction {
 pub struct CallOptions {
     /// The deadline, which covers all attempts.
     pub deadline: Instant,
+    /// The limits that replace the deadline after the first reply.
+    pub idle: Option<IdleTimeout>,
     /// Whether the function may run more than once.
     pub is_idempotent: bool,
     /// The digest of the routing key.
@@ -253,6 +295,7 @@ impl Router {
                 deadline
             },
             deadline,
+            idle: self.options.idle,
             redirect,
         })
     }

@@ -24,6 +24,7 @@ const PEERS: [PeerId; 3] = [
 ];
 const PLAIN: CallOptions = CallOptions {
     deadline: Instant::FAR_FUTURE,
+    idle: None,
     is_idempotent: false,
     route: None,
 };

@@ -89,6 +89,10 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     /// Retries after a lost connection are limited to a fifth of the calls. If the function is not
     /// marked as idempotent, a call whose handler fails returns
     /// [`CallError::Unknown`](super::CallError::Unknown).
+    ///
+    /// A [streamed call](Caller::stream) is retried only before its first reply, because a second
+    /// run may yield other replies. With an [idle timeout](Caller::with_idle_timeout), it ends soon
+    /// after its handler has failed, so that the application can resume it.
     pub const fn idempotent(mut self) -> Self {
         self.is_idempotent = true;
         self
@@ -181,6 +185,7 @@ impl<Q: Datum, R: Datum, E: Datum> CallerBuilder<Q, R, E> {
     pub fn build(self) -> Caller<Q, R, E> {
         Caller {
             timeout: self.timeout,
+            idle_timeout: None,
             core: self.into_core(),
             not_after: Instant::FAR_FUTURE,
             route: None,

@@ -18,7 +18,9 @@ pub use replies::Replies;
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::{Duration, Instant};
 use smalti_messaging::datum::Datum;
-use smalti_messaging::functions::call::{AttemptError, CallOptions, Failure, Router, RouterAction};
+use smalti_messaging::functions::call::{
+    AttemptError, CALL_TIME_MAX, CallOptions, Failure, IdleTimeout, Router, RouterAction,
+};
 use smalti_messaging::functions::{CallRefusal, METADATA_LEN_MAX, metadata_len};
 pub use when::CallerConditions;
 
@@ -58,6 +60,7 @@ const LISTED_HANDLERS_MAX: usize = 8;
 pub struct Caller<Q, R, E> {
     core: Arc<CallerCore>,
     timeout: Duration,
+    idle_timeout: Option<Duration>,
     not_after: Instant,
     route: Option<Digest>,
     metadata: BTreeMap<String, String>,
@@ -87,6 +90,41 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
             timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a caller whose streamed calls last as long as their replies keep arriving.
+    ///
+    /// The usual [timeout](Self::with_timeout) then covers only the first reply, and `limit` covers
+    /// each later wait in [`Replies::recv`], including the transfer of that reply. The time in which
+    /// the application processes a reply does not count. The whole call is limited to 24 h, or by
+    /// [`within`](Self::within). By default, all replies must arrive within the usual timeout.
+    ///
+    /// If either timeout expires, the call is cancelled with [`CallError::TimedOut`], even if it
+    /// was still queued at its handler. The stream of an [idempotent](CallerBuilder::idempotent)
+    /// function also ends with [`CallError::Unknown`] once its handler is suspected of having
+    /// failed and another handler is not. To resume, call again with the offset that was reached.
+    ///
+    /// This setting does not affect [`call`](Self::call).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use smalti::functions::{Caller, Never};
+    /// # use smalti::streams::Raw;
+    /// # async fn example(fetch: Caller<u64, Raw, Never>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut chunks = fetch.with_idle_timeout(Duration::from_secs(10)).stream(0).await?;
+    /// while let Some(chunk) = chunks.recv().await {
+    ///     println!("{} bytes", chunk?.len());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_idle_timeout(&self, limit: Duration) -> Self {
+        Self {
+            idle_timeout: Some(limit),
             ..self.clone()
         }
     }
@@ -232,7 +270,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
 
     /// Calls a streaming function, and waits until its first reply has arrived.
     ///
-    /// Dropping the returned stream cancels the call.
+    /// Dropping the returned stream cancels the call. The timeout covers all replies, unless the
+    /// caller has an [idle timeout](Self::with_idle_timeout). The call is never retried after its
+    /// first reply, even if the function is [idempotent](CallerBuilder::idempotent).
     ///
     /// # Errors
     /// Fails under the same conditions as [`call`](Self::call), except that the function's own
@@ -268,8 +308,11 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
         }
         let core = &self.core;
         let begun = core.now();
+        let end = (begun + CALL_TIME_MAX).min(self.not_after);
+        let idle_timeout = self.idle_timeout.filter(|_| is_streaming);
         let options = CallOptions {
             deadline: (begun + self.timeout).min(self.not_after),
+            idle: idle_timeout.map(|limit| IdleTimeout { limit, end }),
             is_idempotent: core.is_idempotent,
             route: self.route,
         };

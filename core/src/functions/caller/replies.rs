@@ -20,7 +20,7 @@ use crate::functions::attempt::HandlerResponse;
 ///
 /// The stream never lags, because a slow receiver applies backpressure to the handler. Dropping it
 /// cancels the call. An error ends the stream, except for [`CallError::Decode`], which affects only
-/// one reply.
+/// one reply. The call is never retried after its first reply.
 ///
 /// # Examples
 /// ```no_run
@@ -54,7 +54,8 @@ impl<R: Datum, E: Datum> Replies<R, E> {
     /// run.
     ///
     /// # Cancel safety
-    /// This method is cancel safe.
+    /// This method is cancel safe. Cancelling it does not restart the
+    /// [idle timeout](super::Caller::with_idle_timeout).
     ///
     /// # Examples
     /// ```no_run
@@ -137,17 +138,12 @@ impl<R: Datum, E: Datum> ReplyReader<R, E> {
         if let Some(answer) = next.take() {
             return Ok(answer);
         }
-        let core = &running.core;
-        let attempt = &running.attempt;
-        let left = attempt.deadline.since(core.now());
-        let answer = core.answer(attempt.peer, sent);
-        let answer = Box::pin(core.functions.0.tasks.timeout(left, "reply", answer)).await;
-        answer
-            .ok_or(Failure::TimedOut)?
-            .map_err(|error| match error {
-                AttemptError::Lost(failure) => failure,
-                // The function has started, because it has replied before.
-                _ => Failure::Unknown,
-            })
+        let answer = Box::pin(running.later_answer(sent)).await;
+        answer.map_err(|error| match error {
+            AttemptError::TimedOut => Failure::TimedOut,
+            AttemptError::Lost(failure) => failure,
+            // The function has started, because it has replied before.
+            _ => Failure::Unknown,
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! One attempt of a call: connects, sends the request and waits for the first answer.
+//! One attempt of a call: connects, sends the request and waits for the answers.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -29,11 +29,22 @@ pub(super) struct CallContents {
     pub(super) is_streaming: bool,
 }
 
+/// The progress of an attempt, which determines the effect of a suspicion.
+#[derive(Clone, Copy)]
+enum AttemptPhase<'a> {
+    /// The request has not been sent, so the attempt can move to another handler.
+    Unsent,
+    /// The handler may have the request. The notification starts a further attempt.
+    Sent(&'a Notify),
+    /// The handler has replied, so no other attempt can replace this one.
+    Streaming,
+}
+
 /// An attempt that the router has started. Dropping it records the handler's
 /// latency and health in the function's pool.
 pub(super) struct RunningAttempt {
-    pub(super) core: Arc<CallerCore>,
-    pub(super) attempt: Attempt,
+    core: Arc<CallerCore>,
+    attempt: Attempt,
     /// The start time of the call, including earlier attempts.
     call_started_at: Instant,
     started_at: Instant,
@@ -165,7 +176,7 @@ impl RunningAttempt {
         };
         let answer = core.answer(attempt.peer, &mut sent);
         let answer = self
-            .supervise(attempt.deadline, Some(stalled), pin!(answer))
+            .supervise(attempt.deadline, AttemptPhase::Sent(stalled), pin!(answer))
             .await;
         match answer {
             Ok(Ok(HandlerResponse::Refused(refusal))) => Err(AttemptError::Refused(refusal)),
@@ -199,10 +210,12 @@ impl RunningAttempt {
             };
             if call.is_delayed {
                 let written = pin!(call.written());
-                return self.supervise(attempt.connect_by, None, written).await;
+                return self
+                    .supervise(attempt.connect_by, AttemptPhase::Unsent, written)
+                    .await;
             }
             // If the call ends during this wait, the later ones start no timer.
-            if self.watch_from() <= attempt.connect_by {
+            if self.watch_from(self.started_at) <= attempt.connect_by {
                 call.ended_or_late().await;
             }
             return Ok(());
@@ -210,7 +223,7 @@ impl RunningAttempt {
         let own_stream = async {
             let opening = shared.connections.open::<FunctionProtocol>(attempt.peer);
             let link = self
-                .supervise(attempt.connect_by, None, pin!(opening))
+                .supervise(attempt.connect_by, AttemptPhase::Unsent, pin!(opening))
                 .await?;
             let sending = CallStream::send(
                 link.map_err(unreachable)?,
@@ -218,7 +231,7 @@ impl RunningAttempt {
                 payload,
             );
             let result = self
-                .supervise(attempt.deadline, None, pin!(sending))
+                .supervise(attempt.deadline, AttemptPhase::Unsent, pin!(sending))
                 .await?;
             result.map_err(unreachable)
         };
@@ -232,7 +245,7 @@ impl RunningAttempt {
             function: core.function,
             schema: core.schema,
             len: u32::try_from(contents.request.len()).unwrap_or(u32::MAX),
-            left: attempt.deadline.since(now),
+            left: attempt.end().since(now),
             attempt: attempt.number,
             tickets: core.functions.0.discovery.ticket_version(),
             may_wait: attempt.may_wait,
@@ -240,56 +253,80 @@ impl RunningAttempt {
         }
     }
 
-    /// Returns the end of the failure detector's first sampling period. Most calls end sooner, and
-    /// never involve the detector.
-    fn watch_from(&self) -> Instant {
-        self.started_at + self.core.functions.0.connections.liveness().period()
+    /// Waits for an answer after the first one. An error cancels the call.
+    pub(super) async fn later_answer(
+        &self,
+        sent: &mut SentCall,
+    ) -> Result<HandlerResponse, AttemptError> {
+        let Self { core, attempt, .. } = self;
+        let deadline = attempt.reply_deadline(core.now());
+        let answer = {
+            let answer = pin!(core.answer(attempt.peer, sent));
+            if attempt.idle.is_some() {
+                self.supervise(deadline, AttemptPhase::Streaming, answer)
+                    .await
+            } else {
+                let tasks = &core.functions.0.tasks;
+                let answer = tasks.timeout_at(deadline, "reply", answer).await;
+                answer.ok_or(AttemptError::TimedOut)
+            }
+        };
+        // The handler does not know the idle timeout, and the application may retain the stream.
+        answer.unwrap_or_else(|error| Err(sent.withdraw(error)))
     }
 
-    /// Runs `future` until `deadline`. Stops earlier if the request has not been sent, and the
-    /// attempt should move to another handler. `stalled` is `Some` once the request has been sent.
+    /// Returns the end of the failure detector's first sampling period in a wait from `start`. Most
+    /// waits end sooner, and never involve the detector.
+    fn watch_from(&self, start: Instant) -> Instant {
+        start + self.core.functions.0.connections.liveness().period()
+    }
+
+    /// Runs `future` until `deadline`, or until a suspicion ends the attempt.
     async fn supervise<F: Future>(
         &self,
         deadline: Instant,
-        stalled: Option<&Notify>,
+        phase: AttemptPhase<'_>,
         mut future: Pin<&mut F>,
     ) -> Result<F::Output, AttemptError> {
         let tasks = &self.core.functions.0.tasks;
-        let watch_from = deadline.min(self.watch_from());
+        let (start, timed_out) = match phase {
+            AttemptPhase::Unsent => (self.started_at, AttemptError::Unreachable),
+            AttemptPhase::Sent(_) => (self.started_at, AttemptError::TimedOut),
+            AttemptPhase::Streaming => (self.core.now(), AttemptError::TimedOut),
+        };
+        let watch_from = deadline.min(self.watch_from(start));
         if let Some(output) = tasks.timeout_at(watch_from, "call", future.as_mut()).await {
             return Ok(output);
         }
-        let timed_out = if stalled.is_some() {
-            AttemptError::TimedOut
-        } else {
-            AttemptError::Unreachable
-        };
         let watched = Box::pin(async {
             crate::select! {
                 output = tasks.timeout_at(deadline, "call", future) => output.ok_or(timed_out),
-                () = self.suspected(stalled) => Err(AttemptError::Unreachable),
+                error = self.suspected(phase) => Err(error),
             }
         });
         watched.await
     }
 
-    /// Watches the handler, and completes if the unsent request should move to another one.
-    async fn suspected(&self, stalled: Option<&Notify>) {
-        let is_sent = stalled.is_some();
+    /// Watches the handler, and returns an error if a suspicion ends the attempt.
+    async fn suspected(&self, phase: AttemptPhase<'_>) -> AttemptError {
         let liveness = self.core.functions.0.connections.liveness();
         let mut watch = None;
         loop {
             let changed = self.core.next_change();
-            let (should_move, has_others) = self.core.decide(|_, _, candidates| {
-                (
-                    self.attempt.should_move(is_sent, candidates),
-                    candidates.handlers.len() > 1,
-                )
+            let (should_leave, has_others) = self.core.decide(|_, _, candidates| {
+                let should_leave = match phase {
+                    AttemptPhase::Unsent => self.attempt.should_move(false, candidates),
+                    AttemptPhase::Sent(_) => self.attempt.should_move(true, candidates),
+                    AttemptPhase::Streaming => self.attempt.should_abandon(candidates),
+                };
+                (should_leave, candidates.handlers.len() > 1)
             });
-            match stalled {
-                None if should_move => return,
-                Some(stalled) if should_move => stalled.notify_one(),
-                _ => {}
+            if should_leave {
+                match phase {
+                    AttemptPhase::Unsent => return AttemptError::Unreachable,
+                    AttemptPhase::Sent(stalled) => stalled.notify_one(),
+                    AttemptPhase::Streaming => return AttemptError::Lost(Failure::Unknown),
+                }
             }
             // Watch the handler even if this call cannot move, so that later calls avoid the
             // handler once it is suspected.
@@ -328,7 +365,7 @@ fn unreachable(error: LinkError) -> AttemptError {
 
 impl CallerCore {
     /// Waits for the next answer of `handler`, while both sides have valid tickets. Cancel safe.
-    pub(super) async fn answer(
+    async fn answer(
         &self,
         handler: PeerId,
         sent: &mut SentCall,

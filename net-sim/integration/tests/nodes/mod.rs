@@ -3,7 +3,9 @@
 mod catalog_edits;
 mod clock;
 mod dishonest_peers;
+mod files;
 mod functions;
+mod idle_timeouts;
 mod leases;
 mod local_causes;
 mod local_delivery;

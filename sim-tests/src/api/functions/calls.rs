@@ -31,6 +31,7 @@ const STEPS_END_WITHIN: Duration = Duration::from_secs(210);
 #[derive(Clone, Serialize, Deserialize)]
 struct WorldRequest {
     id: usize,
+    pace: Duration,
     work: Duration,
     fails: bool,
     reply_len: usize,
@@ -84,8 +85,15 @@ impl WorldRequest {
 
     fn replies(self, running: RunningFunction) -> impl Stream<Item = Result<WorldReply, usize>> {
         let last = STREAMED_REPLIES - 1;
-        let first = Vec::from_iter((0..last).map(|number| Ok(self.reply(number))));
-        stream::iter(first).chain(stream::once(self.last_reply(last, running)))
+        let first = Vec::from_iter((0..last).map(|number| self.reply(number)));
+        let pace = self.pace;
+        let first = stream::iter(first).then(move |reply| async move {
+            if reply.number == 1 && !pace.is_zero() {
+                sleep(pace).await;
+            }
+            Ok(reply)
+        });
+        first.chain(stream::once(self.last_reply(last, running)))
     }
 }
 
@@ -179,6 +187,7 @@ impl AppProcess {
             CallerKind::Idempotent => builder(SINGLE).idempotent().build(),
             CallerKind::Remote => builder(SINGLE).exclude_local().build(),
             CallerKind::Streaming => builder(STREAMING).build(),
+            CallerKind::IdempotentStreaming => builder(STREAMING).idempotent().build(),
         };
         let mut callers = self.functions.callers.borrow_mut();
         callers.entry(kind).or_insert_with(build).clone()
@@ -203,11 +212,14 @@ impl AppProcess {
             process: self.index,
             shape,
             period,
+            first_reply: None,
+            waits_since: None,
             result: None,
         });
         let _pending = PendingRpc { process: self, id };
         let request = WorldRequest {
             id,
+            pace: shape.pace,
             work: shape.work,
             fails: shape.fails,
             reply_len: shape.reply_len,
@@ -243,16 +255,24 @@ impl AppProcess {
         if let Some(key) = shape.key {
             caller = caller.routed_by([key]);
         }
-        if shape.caller != CallerKind::Streaming {
+        if let Some(limit) = shape.idle_timeout {
+            caller = caller.with_idle_timeout(limit);
+        }
+        if !shape.caller.is_streaming() {
             replies.push(caller.call(request).await?);
             return Ok(());
         }
+        let id = request.id;
         let mut stream = caller.stream(request).await?;
+        let now = self.journal().stamp();
+        self.journal().functions.calls[id].first_reply = Some(now);
         while let Some(reply) = stream.recv().await {
             replies.push(reply?);
             if replies.len() == 1 && !shape.read_pause.is_zero() {
                 sleep(shape.read_pause).await;
             }
+            let now = self.journal().stamp();
+            self.journal().functions.calls[id].waits_since = Some(now);
         }
         Ok(())
     }

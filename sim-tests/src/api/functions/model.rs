@@ -5,12 +5,13 @@ use std::time::Duration;
 use smalti::functions::CallError;
 use smalti_core::runtime::limits::KEEP_ALIVE_INTERVAL;
 
+use super::idle::{CRASH_ENDED_STREAM, IDLE_EXPIRED, IdleWait, OUTLASTED_TIMEOUT};
 use super::records::{Execution, HandlerRecord, ProbeRecord, RpcRecord};
 use super::steps::{CallerKind, HandlerKind};
 use crate::api::actions::NodeAction;
 use crate::api::context::FAILOVER;
 use crate::api::excuses::{CALL_FAULT, FUNCTION_CALLS, Finding};
-use crate::api::journal::{FaultRecord, Journal, Period, Stamp};
+use crate::api::journal::{FaultRecord, Journal, Period, ProcessIndex, Stamp};
 use crate::api::reach::{ANNOUNCE_INTERVAL, CLOCK_STEP, DISCOVERY};
 
 /// The default time that the running calls of a node have to finish when it shuts down.
@@ -28,7 +29,15 @@ const DRAINED: &str = "a call succeeded while its handler was shutting down";
 const DRAIN_EXPIRED: &str = "a call outlasted its handler's time for draining";
 const SLOW_REPLY: &str = "a reply arrived after a transfer of over 10 s";
 const CRASH_NOTICED: &str = "a function was unavailable after its handler had crashed";
-pub(in crate::api) const COVERAGE: [&str; 4] = [DRAINED, DRAIN_EXPIRED, SLOW_REPLY, CRASH_NOTICED];
+pub(in crate::api) const COVERAGE: [&str; 7] = [
+    DRAINED,
+    DRAIN_EXPIRED,
+    SLOW_REPLY,
+    CRASH_NOTICED,
+    OUTLASTED_TIMEOUT,
+    IDLE_EXPIRED,
+    CRASH_ENDED_STREAM,
+];
 
 impl Journal {
     pub(in crate::api) fn check_functions(&mut self) -> Vec<Finding> {
@@ -74,7 +83,7 @@ impl Journal {
         points: &mut Vec<&'static str>,
     ) -> Finding {
         let shape = &call.shape;
-        if executions.len() > 1 && shape.caller != CallerKind::Idempotent {
+        if executions.len() > 1 && !shape.caller.is_idempotent() {
             return Err("a call runs twice".to_owned());
         }
         let is_local =
@@ -88,8 +97,15 @@ impl Journal {
             .iter()
             .filter(|it| it.period.overlaps(call.period));
         let is_frozen = faults.any(|it| it.node == node && it.action == NodeAction::Freeze);
-        if !is_frozen && call.period.length() > shape.timeout + shape.read_pause + 5 * CLOCK_STEP {
+        let timed = match (shape.idle_timeout, call.first_reply) {
+            (Some(_), Some(first)) => call.period.from.until(first).length(),
+            _ => call.period.length().saturating_sub(shape.read_pause),
+        };
+        if !is_frozen && timed > shape.timeout + 5 * CLOCK_STEP {
             return Err("a call outlasts its timeout".to_owned());
+        }
+        if !is_frozen && let Some(wait) = IdleWait::last_of(call) {
+            self.check_idle_wait(call, wait, executions, points)?;
         }
         match &call.result {
             None => Ok(None),
@@ -124,6 +140,10 @@ impl Journal {
         let margin = REFUSAL_MARGIN + 2 * self.setup.loaded_round_trip() + 2 * CLOCK_STEP;
         let has_expired = call.period.length() + margin >= call.shape.timeout;
         let is_lost = matches!(error, CallError::Unknown);
+        let wait = IdleWait::last_of(call);
+        if let (Some(wait), CallError::TimedOut) = (wait, error) {
+            return self.check_idle_expiry(call, wait, points);
+        }
         if is_lost && self.outlasts_drain(call) {
             points.push(DRAIN_EXPIRED);
             return Ok(None);
@@ -133,7 +153,7 @@ impl Journal {
         if (is_lost || is_early) && self.faults.iter().any(|it| self.can_lose(it, call)) {
             return Ok(Some(CALL_FAULT));
         }
-        if !has_expired {
+        if !has_expired || wait.is_some() {
             return Err(if error.may_have_applied() {
                 "a call has an unknown outcome without a cause".to_owned()
             } else {
@@ -143,12 +163,16 @@ impl Journal {
         if !self.could_succeed(call) {
             return Ok(None);
         }
-        if self.hides_peers(call.process, call.period)
+        if self.hides_peers(call.process, self.handler_processes(), call.period)
             || self.is_isolated(call.process, call.period.from)
         {
             return Ok(Some(CALL_FAULT));
         }
         Err("a call times out although a handler has time for it".to_owned())
+    }
+
+    fn handler_processes(&self) -> impl Iterator<Item = ProcessIndex> {
+        self.functions.handlers.iter().map(|it| it.process)
     }
 
     /// Returns whether the time for draining of some handler has expired during `call`.
@@ -162,7 +186,7 @@ impl Journal {
     }
 
     /// Returns whether `fault` can end the connection that carries `call`.
-    fn can_lose(&self, fault: &FaultRecord, call: &RpcRecord) -> bool {
+    pub(super) fn can_lose(&self, fault: &FaultRecord, call: &RpcRecord) -> bool {
         let is_own = fault.node == self.process(call.process).node;
         let mut handlers = self.functions.handlers.iter();
         let is_of_handler = handlers.any(|it| self.process(it.process).node == fault.node);
@@ -183,13 +207,13 @@ impl Journal {
     }
 
     /// Returns the time from `serve` until the drop of a handler or the end of its process.
-    fn serving(&self, handler: &HandlerRecord) -> Period {
+    pub(super) fn serving(&self, handler: &HandlerRecord) -> Period {
         let stopped = self.process(handler.process).stopped;
         handler.period.from.until(handler.period.until.min(stopped))
     }
 
     /// Returns a bound on the time that the request and the replies of `call` spend on a link.
-    fn transfer_time(&self, call: &RpcRecord) -> Duration {
+    pub(super) fn transfer_time(&self, call: &RpcRecord) -> Duration {
         let bytes = call.shape.request_len + call.shape.replies() * call.shape.reply_len;
         let windows = self.setup.longest_round_trip() * (bytes / WINDOW_MIN) as u32;
         let at_bandwidth = |rate| Duration::from_millis(2_000 * bytes as u64 / rate);
@@ -197,7 +221,7 @@ impl Journal {
     }
 
     /// Returns whether two calls can use the same path, in either direction.
-    fn may_share_path(&self, call: &RpcRecord, other: &RpcRecord) -> bool {
+    pub(super) fn may_share_path(&self, call: &RpcRecord, other: &RpcRecord) -> bool {
         let node = |process| self.process(process).node;
         let serves = |it: &RpcRecord| {
             let mut handlers = self.functions.handlers.iter();
@@ -209,13 +233,19 @@ impl Journal {
     /// Returns whether a known handler had enough time for `call` and the calls in its way.
     fn could_succeed(&self, call: &RpcRecord) -> bool {
         let round_trip = self.setup.longest_round_trip();
-        let occupation = |it: &RpcRecord| it.shape.work + it.shape.read_pause + 2 * round_trip;
+        let occupation =
+            |it: &RpcRecord| it.shape.pace + it.shape.work + it.shape.read_pause + 2 * round_trip;
         let has = |kind| {
             let mut handlers = self.functions.handlers.iter();
             handlers.any(|it| it.kind == kind && self.serving(it).overlaps(call.period))
         };
-        let is_streamed = |it: &RpcRecord| it.shape.caller == CallerKind::Streaming;
-        let mut needed = CALL_ROUND_TRIPS * round_trip + occupation(call);
+        let is_streamed = |it: &RpcRecord| it.shape.caller.is_streaming();
+        // With an idle timeout, only the first reply must arrive in time.
+        let own = match call.shape.idle_timeout {
+            Some(_) => 2 * round_trip,
+            None => occupation(call),
+        };
+        let mut needed = CALL_ROUND_TRIPS * round_trip + own;
         for other in &self.functions.calls {
             if other.period.extended(round_trip).overlaps(call.period) {
                 let holds_slot = is_streamed(other) && has(HandlerKind::OneSlot);
@@ -254,7 +284,7 @@ impl Journal {
         let handler = &self.functions.handlers[execution.handler];
         let call = &self.functions.calls[execution.call];
         let is_streamed =
-            |it: &Execution| self.functions.calls[it.call].shape.caller == CallerKind::Streaming;
+            |it: &Execution| self.functions.calls[it.call].shape.caller.is_streaming();
         let start = execution.period.from;
         let mut running = all.iter().filter(|it| {
             it.handler == execution.handler
@@ -323,7 +353,7 @@ impl Journal {
             serving.from.max(process.started).plus(DISCOVERY) < probe.at && probe.at < serving.until
         };
         let is_hidden = self.is_isolated(probe.process, probe.at)
-            || self.hides_peers(probe.process, probe.at.until(probe.at));
+            || self.hides_peers(probe.process, self.handler_processes(), probe.at.until(probe.at));
         if handlers.any(is_known) && !is_hidden {
             return Err("a served function is not available");
         }

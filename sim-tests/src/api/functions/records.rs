@@ -31,6 +31,10 @@ pub(super) struct RpcRecord {
     pub(super) process: ProcessIndex,
     pub(super) shape: CallShape,
     pub(super) period: Period,
+    /// The arrival of the first reply of a stream.
+    pub(super) first_reply: Option<Stamp>,
+    /// The start of the latest wait for a reply of a stream after the first reply.
+    pub(super) waits_since: Option<Stamp>,
     /// `None` if the call was cancelled.
     pub(super) result: Option<Result<(), CallError<usize>>>,
 }

@@ -41,6 +41,17 @@ pub(in crate::api) enum CallerKind {
     Remote,
     /// Calls the streaming function.
     Streaming,
+    IdempotentStreaming,
+}
+
+impl CallerKind {
+    pub(super) const fn is_streaming(self) -> bool {
+        matches!(self, Self::Streaming | Self::IdempotentStreaming)
+    }
+
+    pub(super) const fn is_idempotent(self) -> bool {
+        matches!(self, Self::Idempotent | Self::IdempotentStreaming)
+    }
 }
 
 /// The call that a step makes.
@@ -49,6 +60,9 @@ pub(in crate::api) struct CallShape {
     pub(super) caller: CallerKind,
     pub(super) key: Option<u8>,
     pub(super) timeout: Duration,
+    pub(super) idle_timeout: Option<Duration>,
+    /// The time that the streaming function takes before its second reply.
+    pub(super) pace: Duration,
     /// The time that the function takes before its last reply.
     pub(super) work: Duration,
     pub(super) fails: bool,
@@ -66,6 +80,8 @@ impl CallShape {
             caller: CallerKind::Plain,
             key: None,
             timeout: Duration::from_secs(8),
+            idle_timeout: None,
+            pace: Duration::ZERO,
             work: millis(argument.choose([0, 0, 0, 20, 100])),
             fails: false,
             request_len: 0,
@@ -107,13 +123,24 @@ impl CallShape {
                     shape.read_pause = Duration::from_secs(12);
                 }
             }
+            // The replies outlast the timeout, and sometimes one side outlasts the idle timeout.
+            FunctionCall::StreamSteadily => {
+                shape.caller =
+                    argument.choose([CallerKind::IdempotentStreaming, CallerKind::Streaming]);
+                shape.timeout = Duration::from_secs(3);
+                shape.idle_timeout = Some(Duration::from_secs(5));
+                shape.pace = Duration::from_secs(2);
+                shape.work = millis(argument.choose([2_000, 2_000, 2_000, 4_000, 8_000]));
+                shape.reply_len = argument.choose([0, 0, 20_000]);
+                shape.read_pause = millis(argument.choose([0, 0, 0, 0, 0, 100, 6_000]));
+            }
             _ => return None,
         }
         Some(shape)
     }
 
     pub(super) fn replies(&self) -> usize {
-        if self.caller == CallerKind::Streaming {
+        if self.caller.is_streaming() {
             STREAMED_REPLIES
         } else {
             1
