@@ -284,6 +284,7 @@ mutants! {
     CallIdReused: "no message starts a call twice",
     ReplyRetainsSlot: "a last reply releases its slot if it fits into the handler's budget",
     NodeLimitIgnored: "a handler admits no call beyond its limit for one node",
+    CallStartsAfterDrop: "no call starts after its handler has been dropped",
     ProgressTimesOut: "a stream with an idle timeout lasts as long as its replies arrive",
     SuspectedStreamAwaited: "an idempotent stream with an idle timeout ends at a suspicion",
     ProbesDespiteHeartbeats: "the failure detector does not probe a peer that sends heartbeats",

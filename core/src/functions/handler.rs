@@ -19,8 +19,9 @@ use crate::tickets::{TicketValidator, Validators};
 
 /// A handle that serves a function until it is dropped.
 ///
-/// After the drop, running calls continue, queued calls move to other handlers, and the function
-/// can be served again immediately.
+/// After the drop, no further call starts. Running calls continue, including one that another
+/// thread is just starting. All other calls move to other handlers, and the function can be served
+/// again immediately.
 ///
 /// # Examples
 /// ```no_run

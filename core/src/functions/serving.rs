@@ -220,6 +220,8 @@ impl FunctionServer {
                 Box::pin(self.prepare(caller, &call, request, admitted, &mut responder)).await
             }
         };
+        // Nothing may be awaited between this check and the start of the function.
+        let prepared = prepared.and_then(|it| it.slot.check_start().map(|()| it).map_err(Some));
         let PreparedCall { start, slot } = match prepared {
             Ok(prepared) => prepared,
             Err(Some(refusal)) => {

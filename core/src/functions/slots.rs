@@ -128,6 +128,12 @@ impl CallSlot {
             .update(|state| state.admission.enqueue(self.grant.id, rtt));
     }
 
+    /// See [`Admission::check_start`].
+    pub(super) fn check_start(&self) -> Result<(), CallRefusal> {
+        let state = self.slots.state.lock().ignore_poison();
+        state.admission.check_start()
+    }
+
     /// See [`Admission::begin_reply`].
     pub(super) fn begin_reply(&self, len: usize) {
         let now = self.slots.runtime.now();

@@ -170,6 +170,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::CallIdReused
         | Mutant::ReplyRetainsSlot
         | Mutant::NodeLimitIgnored
+        | Mutant::CallStartsAfterDrop
         | Mutant::ProgressTimesOut
         | Mutant::SuspectedStreamAwaited
         | Mutant::ProbesDespiteHeartbeats

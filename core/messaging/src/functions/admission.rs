@@ -347,6 +347,18 @@ impl Admission {
         }
     }
 
+    /// Decides whether a call that has a slot may start its function now.
+    ///
+    /// # Errors
+    /// Refuses the call if the handler has been closed since the call received its slot.
+    pub fn check_start(&self) -> Result<(), CallRefusal> {
+        // Safety: the application may release the function's resources after dropping its handler.
+        if self.is_closed && !mutant!(CallStartsAfterDrop) {
+            return Err(CallRefusal::UnknownFunction);
+        }
+        Ok(())
+    }
+
     /// Ends the states that have timed out, and starts the queued calls for which there is a slot.
     pub fn expire(&mut self, now: Instant) {
         while let Some(&(timeout, id)) = self.timeouts.first()

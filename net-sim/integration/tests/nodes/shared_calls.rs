@@ -1,10 +1,12 @@
 //! Tests the calls that share a stream, and those that leave it.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all, try_join_all};
+use smalti_base::Mutant;
 use smalti_core::Network;
 use smalti_core::functions::{CallError, CallRefusal, Caller, Never};
 use smalti_core::streams::Raw;
@@ -110,6 +112,47 @@ fn a_call_that_was_never_written_is_retried() {
         control.repair_all();
     });
     simulation.run().unwrap();
+}
+
+/// Sends eight calls together to a function that drops its handler, and returns how many succeed.
+fn successes_of_a_handler_that_drops_itself() -> usize {
+    let simulation = Simulation::new(1).without_tokio_timers();
+    let simulation = simulation.service("server", async |network| {
+        let handler = Arc::new(Mutex::new(None));
+        let own = handler.clone();
+        let builder = network.functions().handler::<(), (), Never>("once");
+        *handler.lock().unwrap() = Some(builder.serve(move |(), _| {
+            drop(own.lock().unwrap().take());
+            std::future::ready(Ok(()))
+        })?);
+        std::future::pending().await
+    });
+    let successes = Arc::new(Mutex::new(0));
+    let reported = successes.clone();
+    let simulation = simulation.host("client", move |network| {
+        let reported = reported.clone();
+        async move {
+            let once = network.functions().caller::<(), (), Never>("once");
+            let once = once.with_timeout(2 * SECOND).build();
+            once.available().await?;
+            for result in join_all((0..8).map(|_| once.call(()))).await {
+                match result {
+                    Ok(()) => *reported.lock().unwrap() += 1,
+                    Err(error) => assert_eq!(error, CallError::Unavailable),
+                }
+            }
+            Ok(())
+        }
+    });
+    simulation.run().unwrap();
+    *successes.lock().unwrap()
+}
+
+#[test]
+fn a_call_with_a_slot_does_not_start_after_its_handler_was_dropped() {
+    assert_eq!(successes_of_a_handler_that_drops_itself(), 1);
+    Mutant::enable_on_thread(Some(Mutant::CallStartsAfterDrop));
+    assert_eq!(successes_of_a_handler_that_drops_itself(), 8);
 }
 
 /// Returns a simulation with a server, on links with an RTT of 80 ms and `bandwidth` bytes per

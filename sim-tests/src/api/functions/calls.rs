@@ -137,6 +137,8 @@ impl AppProcess {
         if let Some(handlers) = self.functions.handlers.take() {
             let mut journal = self.journal();
             journal.functions.handlers[handlers.index].period.until = journal.stamp();
+            let mut log = journal.functions.executions.lock();
+            log.dropped_handlers.insert(handlers.index);
         }
     }
 

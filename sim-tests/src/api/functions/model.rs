@@ -281,6 +281,9 @@ impl Journal {
         execution: &Execution,
         all: &[Execution],
     ) -> Result<(), &'static str> {
+        if execution.is_after_drop {
+            return Err("a call starts after its handler was dropped");
+        }
         let handler = &self.functions.handlers[execution.handler];
         let call = &self.functions.calls[execution.call];
         let is_streamed =
@@ -353,7 +356,11 @@ impl Journal {
             serving.from.max(process.started).plus(DISCOVERY) < probe.at && probe.at < serving.until
         };
         let is_hidden = self.is_isolated(probe.process, probe.at)
-            || self.hides_peers(probe.process, self.handler_processes(), probe.at.until(probe.at));
+            || self.hides_peers(
+                probe.process,
+                self.handler_processes(),
+                probe.at.until(probe.at),
+            );
         if handlers.any(is_known) && !is_hidden {
             return Err("a served function is not available");
         }

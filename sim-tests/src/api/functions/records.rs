@@ -1,5 +1,6 @@
 //! The record of the handlers, the calls and the executions of the functions.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use smalti::functions::CallError;
@@ -55,6 +56,8 @@ pub(super) struct Execution {
     /// The time until the function has produced its last reply, or was dropped.
     pub(super) period: Period,
     pub(super) is_complete: bool,
+    /// Whether the handler had been dropped before the function started.
+    pub(super) is_after_drop: bool,
 }
 
 /// The part of the journal that the functions write, which must be `Send`.
@@ -65,6 +68,7 @@ pub(in crate::api) struct SharedExecutions(Arc<Mutex<ExecutionLog>>);
 pub(super) struct ExecutionLog {
     now: Stamp,
     pub(super) executions: Vec<Execution>,
+    pub(super) dropped_handlers: BTreeSet<usize>,
 }
 
 impl SharedExecutions {
@@ -80,11 +84,13 @@ impl SharedExecutions {
     pub(super) fn begin(&self, call: usize, handler: usize) -> RunningFunction {
         let mut log = self.lock();
         let period = log.now.tick().until(Stamp::NEVER);
+        let is_after_drop = log.dropped_handlers.contains(&handler);
         log.executions.push(Execution {
             call,
             handler,
             period,
             is_complete: false,
+            is_after_drop,
         });
         RunningFunction {
             log: self.clone(),
