@@ -284,6 +284,8 @@ mutants! {
     CallIdReused: "no message starts a call twice",
     ReplyRetainsSlot: "a last reply releases its slot if it fits into the handler's budget",
     NodeLimitIgnored: "a handler admits no call beyond its limit for one node",
+    WithheldCreditIgnored: "the stream limit covers the credit that quinn withholds",
+    BlockedOpenerIgnored: "the stream limit grows if the peer reports that it is blocked",
     CallStartsAfterDrop: "no call starts after its handler has been dropped",
     ProgressTimesOut: "a stream with an idle timeout lasts as long as its replies arrive",
     SuspectedStreamAwaited: "an idempotent stream with an idle timeout ends at a suspicion",
@@ -494,6 +496,7 @@ mutants! {
     LossyConditionAccepted: "a condition never matches a value that its type decodes only in part",
     UndecodableMessageAppended: "a typed gateway appends only the messages that it can decode",
     StateFingerprintsIgnored: "members report a difference between their serialized states",
+    ReadyWithoutPeer: "a node without groups is unready while it waits for its first peer",
     EventOrderIgnored: "the order of a tuple, an array or a `Vec` in an event is compared",
 }
 

@@ -323,7 +323,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
     /// By default, failed attempts are unlimited, and a message becomes a dead letter after ten
     /// deliveries that were lost in a crash or a timeout. This limit replaces that rule. **With a
     /// limit, a worker that always fails turns valid messages into dead letters,** and so does a
-    /// long outage of a dependency.
+    /// long outage of a dependency. A delivery that a shutdown interrupts counts too.
     pub const fn with_max_deliveries(mut self, deliveries: u32) -> Self {
         self.settings.max_deliveries = Some(deliveries);
         self
@@ -454,8 +454,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 ///
 /// The member requests messages only while the application waits for them, so an idle or slow
 /// member holds back none. Its unacknowledged messages are delivered to another member:
-/// - immediately if the node shuts down, which does not count as an attempt;
-/// - after the [backoff](LogDelivery::retry) if the member and all of its deliveries are dropped;
+/// - after the [backoff](LogDelivery::retry) if the member and all of its deliveries are dropped,
+///   or if the node shuts down;
 /// - 12.5 s after the node has crashed or lost contact with the quorum;
 /// - after the [timeout](ConsumerGroupBuilder::with_ack_timeout) in any other case.
 ///

@@ -21,7 +21,8 @@ const LATE_ACK_DELAY: Duration = Duration::from_millis(500);
 ///
 /// If the delivery is dropped without [`ack`](Self::ack), the message is delivered again after the
 /// [timeout](super::ConsumerGroupBuilder::with_ack_timeout), or fails as soon as its consumer and
-/// the consumer's other deliveries have been dropped too.
+/// the consumer's other deliveries have been dropped too. It also fails if the node shuts down
+/// before the acknowledgement. In each case, the delivery counts as an attempt.
 ///
 /// # Examples
 /// ```no_run
@@ -259,7 +260,7 @@ impl DeliveryState {
         generation: Option<Generation>,
     ) -> Self {
         Self {
-            held: Mutex::new(HeldDelivery::new(consumer.id, granted)),
+            held: Mutex::new(HeldDelivery::new(granted)),
             has_failed: AtomicBool::new(false),
             consumer,
             claimed: granted.claimed,
@@ -329,10 +330,17 @@ impl DeliveryState {
 
 impl Drop for DeliveryState {
     fn drop(&mut self) {
-        let workers = &self.consumer.workers;
-        if workers.lock().client.dropped(&self.held()) {
-            workers.wake();
-        }
+        let Some(control) = self.consumer.workers.lock().client.dropped(&self.held()) else {
+            return;
+        };
+        let log = self.consumer.log.clone();
+        let name = self.consumer.name.clone();
+        let end = async move {
+            // After a permanent error, the delivery ends with its session or its timeout.
+            let _ = log.persist(|| log.control(&name, control.clone())).await;
+        };
+        let tasks = self.consumer.log.access.groups.tasks();
+        tasks.spawn("end a delivery", end);
     }
 }
 

@@ -58,12 +58,8 @@ impl NodeWorkers {
     /// Passes an input to the client, and wakes the task.
     pub(super) fn update<T>(&self, input: impl FnOnce(&mut WorkersState, Instant) -> T) -> T {
         let output = input(&mut self.lock(), self.runtime.now());
-        self.wake();
-        output
-    }
-
-    pub(super) fn wake(&self) {
         self.changed.notify_one();
+        output
     }
 }
 

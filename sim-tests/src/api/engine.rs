@@ -329,6 +329,7 @@ impl Script {
             let now = self.control.elapsed();
             self.journal().advance(now);
             self.advance_outages();
+            self.restart_exited();
             has_held = holds();
             has_held || now >= deadline || self.journal().has_failed()
         };

@@ -19,6 +19,8 @@ const CONSENSUS: &str = "raft-chaos";
 const SMALL: &str = "raft-small";
 /// The scenario for full nodes.
 const SYSTEM: &str = "system";
+/// The scenario for the promises of availability.
+const AVAILABILITY: &str = "availability";
 /// The distance between two starting seeds, which is large enough that searches do not overlap.
 const SEED_STRIDE: u64 = 10_000_000;
 /// The number of searches out of ten that must detect a mutant.
@@ -72,6 +74,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SnapshotOmitsTimers
         | Mutant::FencingTokenReused
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
+        Mutant::ReadyWithoutPeer => Some(AVAILABILITY),
         Mutant::RunsComparedByNumberOnly
         | Mutant::InheritedChangeAbandoned
         | Mutant::CommitBeyondAppend
@@ -170,6 +173,8 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::CallIdReused
         | Mutant::ReplyRetainsSlot
         | Mutant::NodeLimitIgnored
+        | Mutant::WithheldCreditIgnored
+        | Mutant::BlockedOpenerIgnored
         | Mutant::CallStartsAfterDrop
         | Mutant::ProgressTimesOut
         | Mutant::SuspectedStreamAwaited

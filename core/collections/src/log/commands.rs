@@ -153,7 +153,7 @@ pub(super) enum Release {
     Unreadable(Arc<str>, Claimed, DisplayText),
     /// The node has not received the reply to the update with this sequence number.
     Unanswered(u64),
-    /// The application has dropped this consumer, and has not completed its other deliveries.
+    /// This consumer was dropped or its node shuts down, so its other deliveries have failed.
     Abandoned(ConsumerId),
 }
 

@@ -345,15 +345,12 @@ impl LogState {
         }
         let known = self.sessions.get_mut(&session)?;
         let node = known.renew(renewal).then_some(known.owner)?;
-        let returned = |is_counted| {
-            if is_counted {
-                DeliveryEnd::Failed("", Some(Duration::ZERO))
-            } else {
-                DeliveryEnd::Returned
-            }
-        };
         // If unreceived deliveries counted as attempts, rollouts would use up a limit on them.
-        let unreceived = returned(mutant!(UnreceivedDeliveryCounted));
+        let unreceived = if mutant!(UnreceivedDeliveryCounted) {
+            DeliveryEnd::Failed("", Some(Duration::ZERO))
+        } else {
+            DeliveryEnd::Returned
+        };
         for release in releases {
             match release {
                 Release::Unreceived(name, deliveries) => {
@@ -385,9 +382,8 @@ impl LogState {
         let grant = |request| self.grant(update, node, &request, context);
         let grants = requests.into_iter().map(grant).collect();
         if renewal.closes {
-            // A graceful shutdown is not a failure of the message, so it counts no attempt.
-            let end = returned(mutant!(ShutdownCountsAttempt));
-            self.release_all(session, end, context, |_| true);
+            // A node of 0.1.0 does not abandon its consumers first.
+            self.release_all(session, DeliveryEnd::Returned, context, |_| true);
         }
         let holds_delivery = |group: &ConsumerGroup| {
             let mut owned = QUEUES.iter().flat_map(|it| group.owned_by(session, *it));

@@ -6,6 +6,7 @@ mod keys;
 mod list_limits;
 mod operators;
 mod retries;
+mod shutdowns;
 
 use bytes::Bytes;
 use smalti_base::id::PeerId;
@@ -243,27 +244,6 @@ fn the_messages_of_an_unanswered_command_return_without_an_attempt() {
     assert_eq!(log.offsets(other, 1), [(0, 1)]);
 }
 
-fn a_shutdown_counts_no_attempt(mut log: TestLog) {
-    let dropped = log.join(0);
-    let held = log.join(0);
-    let other = log.join(1);
-    log.append("..");
-    log.recv(dropped, 1);
-    log.recv(held, 1);
-    log.nodes[0].remove(log.now, dropped.1);
-    log.run(SECOND / 10);
-    log.nodes[0].drain(log.now, ());
-    log.run(SECOND);
-    log.nodes[0].close(log.now, ());
-    log.settle();
-    assert!(log.nodes[0].is_finished());
-    assert_eq!(
-        log.offsets(other, 2),
-        [(0, 1), (1, 1)],
-        "a shutdown counts no attempt"
-    );
-}
-
 #[test]
 fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
     let mut log = TestLog::new(None);
@@ -272,7 +252,7 @@ fn a_dropped_consumer_returns_its_deliveries_and_counts_them() {
     log.append(".");
     log.recv(dropped, 1);
     log.nodes[0].remove(log.now, dropped.1);
-    log.run(SECOND / 2);
+    log.run(SECOND / 4);
     assert_eq!(log.offsets(other, 1), []);
     log.run(SECOND / 2);
     assert_eq!(log.offsets(other, 1), [(0, 2)]);
@@ -313,7 +293,7 @@ fn a_session_outlives_its_ttl_while_its_node_runs() {
     log.append(".");
     let delivery = log.recv(worker, 1)[0];
     log.run(29 * SECOND);
-    let mut held = HeldDelivery::new(worker.1, delivery);
+    let mut held = HeldDelivery::new(delivery);
     assert!(log.nodes[0].valid_until(log.moment(), &mut held).is_some());
     assert_eq!(log.offsets(other, 1), []);
     log.ack(delivery);
@@ -360,16 +340,17 @@ fn a_lapsed_delivery_returns_once_it_is_dropped(mut log: TestLog) {
     let worker = log.join(0);
     let other = log.join(1);
     log.append(".");
-    let mut held = HeldDelivery::new(worker.1, log.recv(worker, 1)[0]);
+    let mut held = HeldDelivery::new(log.recv(worker, 1)[0]);
     log.now += 11 * SECOND;
     assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
     log.run(SECOND);
     assert_eq!(log.nodes[0].valid_until(log.moment(), &mut held), None);
-    log.nodes[0].dropped(&held);
-    log.settle();
+    if let Some(control) = log.nodes[0].dropped(&held) {
+        log.control(control).unwrap();
+    }
     assert_eq!(
         log.offsets(other, 1),
-        [(0, 1)],
+        [(0, 2)],
         "the lapsed delivery returns"
     );
 }
@@ -394,7 +375,7 @@ fn a_lowered_timeout_does_not_shorten_an_extended_delivery() {
     let other = log.join(1);
     log.append(".");
     let granted = log.recv(worker, 1)[0];
-    let mut held = HeldDelivery::new(worker.1, granted);
+    let mut held = HeldDelivery::new(granted);
     let ack_timeout = Some(SECOND);
     log.configure(ConsumerSettings {
         ack_timeout,
@@ -568,9 +549,9 @@ const RULES: [MutantTest<TestLog>; 15] = [
         "an unreceived delivery is no attempt",
     ),
     (
-        Mutant::ShutdownCountsAttempt,
-        a_shutdown_counts_no_attempt,
-        "a shutdown counts no attempt",
+        Mutant::ShutdownCountsNoAttempt,
+        shutdowns::a_shutdown_counts_only_the_received_deliveries,
+        "a received delivery is an attempt",
     ),
     (
         Mutant::DeliveryOutlivesSession,

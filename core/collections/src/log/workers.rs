@@ -12,9 +12,9 @@ use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::commands::{
-    BATCH_MAX, CLAIMS_MAX, ClaimRequest, Claimant, Claimed, ConsumerId, Grant, QUEUES_MAX, Queue,
-    QueueName, Release, UpdateId, WorkerCommand, WorkerOperation, WorkerReply, WorkerUpdate,
-    to_reason,
+    BATCH_MAX, CLAIMS_MAX, ClaimRequest, Claimant, Claimed, ConsumerId, Grant, LogControl,
+    QUEUES_MAX, Queue, QueueName, Release, UpdateId, WorkerCommand, WorkerOperation, WorkerReply,
+    WorkerUpdate, to_reason,
 };
 use crate::sessions::{Moment, Renewal, SessionKeeper};
 
@@ -23,8 +23,7 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 
 /// The time for which a consumer keeps its messages after the application has stopped waiting.
 ///
-/// A loop that cancels `recv` on each tick would otherwise never receive a message. An application
-/// that drops its consumer and then shuts down would otherwise be charged an attempt.
+/// A loop that cancels `recv` on each tick would otherwise never receive a message.
 const GRACE: Duration = Duration::from_millis(250);
 
 /// A message that a consumer has claimed.
@@ -47,7 +46,6 @@ fn reliable(timeout: Duration) -> Duration {
 /// A message that the application has received and not dropped yet.
 #[derive(Debug)]
 pub struct HeldDelivery {
-    consumer: ConsumerId,
     granted: Granted,
     /// Whether the application has acknowledged the message or requested a retry.
     is_decided: bool,
@@ -56,11 +54,10 @@ pub struct HeldDelivery {
 }
 
 impl HeldDelivery {
-    /// Creates the state of a message that the application has received from `consumer`.
+    /// Creates the state of a message that the application has received.
     #[must_use]
-    pub const fn new(consumer: ConsumerId, granted: Granted) -> Self {
+    pub const fn new(granted: Granted) -> Self {
         Self {
-            consumer,
             granted,
             is_decided: false,
             has_lapsed: false,
@@ -123,6 +120,8 @@ pub struct WorkerClient<E> {
     /// The error for all further requests, once the node has begun to shut down.
     stopping: Option<E>,
     is_closed: bool,
+    /// Whether a command has been sent since the client was closed.
+    has_sent_closing: bool,
     woken: Vec<ConsumerId>,
 }
 
@@ -141,6 +140,7 @@ impl<E: Clone> WorkerClient<E> {
             in_flight: None,
             stopping: None,
             is_closed: false,
+            has_sent_closing: false,
             woken: Vec::new(),
         }
     }
@@ -168,7 +168,9 @@ impl<E: Clone> WorkerClient<E> {
     pub fn request(&mut self, id: ConsumerId, limit: u32) {
         let limit = limit.clamp(1, BATCH_MAX as u32);
         self.counter += 1;
-        if let Some(consumer) = self.consumers.get_mut(&id) {
+        if let Some(consumer) = self.consumers.get_mut(&id)
+            && self.stopping.is_none()
+        {
             let position = consumer
                 .wanted
                 .map_or(self.counter, |(_, position)| position);
@@ -243,20 +245,16 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Records that the application has dropped `delivery`. Returns whether a command may be due.
-    pub fn dropped(&mut self, delivery: &HeldDelivery) -> bool {
+    /// Returns the command that ends a `delivery` that the application has dropped, if it needs
+    /// one.
+    #[must_use]
+    pub fn dropped(&self, delivery: &HeldDelivery) -> Option<LogControl> {
         // Liveness: if the session has survived, the message would wait for its timeout.
-        if delivery.has_lapsed
-            && !delivery.is_decided
-            && let Some(consumer) = self.consumers.get(&delivery.consumer)
-            && !mutant!(LapsedDeliveryKept)
-        {
-            let claimed = vec![delivery.granted.claimed];
-            self.releases
-                .push(Release::Unreceived(consumer.group.clone(), claimed));
-            return true;
-        }
-        false
+        let claimed = delivery.granted.claimed;
+        let is_held = self.session.current == Some(claimed.update.session) && !self.is_closed;
+        let must_end = delivery.has_lapsed && !delivery.is_decided && is_held;
+        (must_end && !mutant!(LapsedDeliveryKept))
+            .then_some(LogControl::Retry(claimed, Some(Duration::ZERO)))
     }
 
     /// Returns the unreceived messages of a consumer that the application has dropped.
@@ -272,7 +270,7 @@ impl<E: Clone> WorkerClient<E> {
         self.return_unreceived(id);
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.is_dropped = true;
-            consumer.returns_at = Some(now + GRACE);
+            consumer.returns_at = Some(now);
         }
     }
 
@@ -303,7 +301,8 @@ impl<E: Clone> WorkerClient<E> {
         }
     }
 
-    /// Ends all deliveries without counting them, and makes one attempt to remove the session.
+    /// Makes one attempt to end all deliveries and to remove the session. The deliveries that the
+    /// application has received count as failed attempts.
     pub fn close(&mut self, now: Instant, error: E) {
         self.drain(now, error);
         self.is_closed = true;
@@ -378,19 +377,28 @@ impl<E: Clone> WorkerClient<E> {
         if is_busy || self.is_finished() || !self.session.may_update(now.monotonic) {
             return None;
         }
+        if self.is_closed {
+            self.has_sent_closing = true;
+            for id in Vec::from_iter(self.consumers.keys().copied()) {
+                self.abandon(id);
+            }
+        }
         let must_renew = self.session.must_renew(now) || self.is_closed;
         let requests = self.next_requests();
         if !must_renew && requests.is_empty() && self.releases.is_empty() {
             return None;
         }
-        let mut renewal = self.session.next_renewal(self.is_closed);
+        let releases = self.next_releases();
+        // The end of the session would return the remaining deliveries without counting them.
+        let closes = self.is_closed && self.releases.is_empty();
+        let mut renewal = self.session.next_renewal(closes);
         // An opening update whose outcome is unknown may have claimed messages. Only an update of
         // the same session can return them without counting an attempt.
         self.opens = renewal.opens.or(self.opens);
         renewal.opens = self.opens;
         let update = WorkerUpdate {
             renewal,
-            releases: self.next_releases(),
+            releases,
             requests,
         };
         self.available.clear();
@@ -429,7 +437,7 @@ impl<E: Clone> WorkerClient<E> {
                         .iter()
                         .for_each(|it| self.fail(&it.group, &failure));
                 }
-                if renewal.closes {
+                if self.has_sent_closing {
                     self.session.end();
                 }
                 return self.session.failed(now);
@@ -525,11 +533,21 @@ impl<E: Clone> WorkerClient<E> {
             if !consumer.is_dropped {
                 consumer.returns_at = None;
             } else if !is_claiming {
-                self.consumers.remove(&id);
-                // The end of the session returns the deliveries without counting them.
-                let release = self.stopping.is_none().then_some(Release::Abandoned(id));
-                self.releases.extend(release);
+                self.abandon(id);
             }
+        }
+    }
+
+    /// Removes a consumer that has no claim in flight, and fails the deliveries that the
+    /// application has received from it.
+    fn abandon(&mut self, id: ConsumerId) {
+        // The second release fails all deliveries that the first one has not returned.
+        self.return_unreceived(id);
+        self.consumers.remove(&id);
+        // Liveness: a message at which the process exits would otherwise always be the first
+        // delivery after the restart, without a backoff or a limit.
+        if self.stopping.is_none() || !mutant!(ShutdownCountsNoAttempt) {
+            self.releases.push(Release::Abandoned(id));
         }
     }
 

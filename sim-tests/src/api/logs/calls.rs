@@ -80,6 +80,15 @@ pub(super) enum Health {
     /// Drops the worker with its deliveries, and joins again.
     ReturnsErrors,
     Stalls,
+    /// Shuts its node down gracefully at its first job. The node is then restarted.
+    Exits(ExitOrder),
+}
+
+/// Whether a process that exits drops its worker and its deliveries before it shuts down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ExitOrder {
+    DropFirst,
+    ShutdownFirst,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -177,7 +186,9 @@ impl AppProcess {
         let journal = &mut *self.journal();
         let period = from.until(journal.stamp());
         journal.coverage.reach(OPERATIONS);
-        if let Err(error) = &result {
+        // A shutdown ends the calls of its own node.
+        let has_stopped = journal.process(self.index).stopped <= period.until;
+        if let Some(error) = result.as_ref().err().filter(|_| !has_stopped) {
             match journal.excuse_failover(period) {
                 Some(excuse) => journal.coverage.reach(excuse.name),
                 None => journal.fail(format!("a call fails without a cause: {error} ({period})")),
@@ -195,7 +206,11 @@ impl AppProcess {
             LogCall::AppendKeyed => self.append(job(JobKind::Valid, key), count).await,
             LogCall::AppendPoison => self.append(job(JobKind::Poison, key), 1).await,
             LogCall::AppendInvalid => self.append(job(JobKind::Invalid, key), 1).await,
-            LogCall::Work | LogCall::FailJobs | LogCall::DropJobs | LogCall::StallJobs => {
+            LogCall::Work
+            | LogCall::FailJobs
+            | LogCall::DropJobs
+            | LogCall::StallJobs
+            | LogCall::ExitAtJob => {
                 let plan = plan_of(call, argument).expect("the step starts a worker");
                 let node = self.node;
                 self.journal()
@@ -209,9 +224,7 @@ impl AppProcess {
             LogCall::StopWorkers => self.stop_workers(),
             LogCall::MoveGroup => drop(self.move_group(distance_of(argument)).await),
             LogCall::RejectPending => drop(self.reject_pending().await),
-            LogCall::Requeue => drop(with_log!(self, |log| {
-                self.checked(log.requeue_dead_letters(WORKERS, ..)).await
-            })),
+            LogCall::Requeue => self.requeue().await,
             LogCall::AppendSteadily => self.produce(producer_of(argument)).await,
             LogCall::LimitRetention => self.limit_retention(retained_of(argument)).await,
             LogCall::Consume => drop(self.consume_log(argument).await),
@@ -292,6 +305,20 @@ impl AppProcess {
         self.checked(request).await
     }
 
+    async fn requeue(&self) {
+        let index = {
+            let mut journal = self.journal();
+            let period = journal.stamp().until(Stamp::NEVER);
+            journal.logs.requeues.push(period);
+            journal.logs.requeues.len() - 1
+        };
+        let request = async { with_log!(self, |log| log.requeue_dead_letters(WORKERS, ..).await) };
+        if self.checked(request).await.is_some() {
+            let mut journal = self.journal();
+            journal.logs.requeues[index].until = journal.stamp();
+        }
+    }
+
     async fn reject_pending(&self) -> Option<()> {
         let offset = self.group_status().await?.highest_attempt_offset?;
         self.journal().logs.rejected.insert(offset);
@@ -350,10 +377,17 @@ impl AppProcess {
                 1 => vec![worker.recv().await?],
                 limit => worker.recv_many(limit).await?,
             });
-            let first = self.record_batch(&batch, requested, plan.health);
+            let first = self.record_batch(&batch, requested, plan);
             let outage_health = || self.journal().outage_health();
             match plan.health {
                 Health::ReturnsErrors => return Ok(()),
+                Health::Exits(order) => {
+                    let held = (order == ExitOrder::ShutdownFirst).then_some((worker, batch));
+                    self.journal().logs.request_exit(self.index, self.node);
+                    std::future::pending::<()>().await;
+                    drop(held);
+                    return Ok(());
+                }
                 Health::Stalls if plan.extends => {
                     sleep(EXTEND_AFTER).await;
                     join_all(batch.iter().map(|it| self.extend_delivery(it))).await;
@@ -419,7 +453,7 @@ impl AppProcess {
         &self,
         batch: &Rc<Vec<LogDelivery<Job>>>,
         requested: Stamp,
-        health: Health,
+        plan: WorkerPlan,
     ) -> usize {
         let mut held = self.run.deliveries.borrow_mut();
         held.retain(|other| other.strong_count() > 0);
@@ -437,13 +471,16 @@ impl AppProcess {
         for delivery in batch.iter() {
             let period = requested.until(journal.stamp());
             journal.coverage.reach(OPERATIONS);
-            journal.logs.deliveries.push(DeliveryRecord {
+            let record = DeliveryRecord {
+                group: plan.group,
                 offset: delivery.offset,
+                attempt: delivery.attempt,
                 job: delivery.message,
                 period,
-                health,
+                health: plan.health,
                 is_processed: false,
-            });
+            };
+            journal.record_delivery(record);
         }
         first
     }

@@ -4,20 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use smalti::PeerId;
 
-use super::calls::{Health, Job, WorkerPlan};
+use super::calls::{Health, Job, WORKERS, WorkerPlan};
 use super::trials::TrialRequest;
-use crate::api::journal::{Journal, Period, Stamp};
+use crate::api::journal::{Journal, Period, ProcessIndex, Stamp};
 
 /// The number of lost deliveries after which a message becomes a dead letter.
 const LOST_MAX: usize = 10;
 
+/// The number of exits in a world after which the restarted nodes no longer start such workers.
+const EXITS_MAX: usize = 3;
+
 const REPEATED: &str = "a moved consumer group repeated a message";
 const TEN_FAILURES: &str = "a message was processed after ten attempts";
-pub(in crate::api) const COVERAGE: [&str; 2] = [REPEATED, TEN_FAILURES];
+const AFTER_EXIT: &str = "a message was delivered again after its worker had exited";
+pub(in crate::api) const COVERAGE: [&str; 3] = [REPEATED, TEN_FAILURES, AFTER_EXIT];
 
 #[derive(Debug)]
 pub(super) struct DeliveryRecord {
+    pub(super) group: &'static str,
     pub(super) offset: u64,
+    pub(super) attempt: u32,
     pub(super) job: Job,
     /// The call of `recv` or `recv_many`.
     pub(super) period: Period,
@@ -47,6 +53,13 @@ pub(in crate::api) struct LogRecords {
     pub(super) appended: BTreeMap<u64, Job>,
     pub(super) deliveries: Vec<DeliveryRecord>,
     pub(super) moves: Vec<MoveRecord>,
+    /// The times in which the dead letters can have been requeued.
+    pub(super) requeues: Vec<Period>,
+    /// The processes whose workers have exited, until the script shuts them down.
+    pub(super) exiting: Vec<ProcessIndex>,
+    exits: usize,
+    /// Whether the steps have ended, so that a worker that exits no longer stops its node.
+    pub(super) has_ended_exits: bool,
     /// The offsets that a worker or the operator has tried to reject.
     pub(super) rejected: BTreeSet<u64>,
     /// The workers that each node starts again after a restart.
@@ -59,6 +72,28 @@ pub(in crate::api) struct LogRecords {
 }
 
 impl LogRecords {
+    /// Makes the script shut `process` down, and restart its `node`.
+    pub(super) fn request_exit(&mut self, process: ProcessIndex, node: usize) {
+        self.exiting.push(process);
+        self.exits += 1;
+        if let Some(plans) = self
+            .plans
+            .get_mut(&node)
+            .filter(|_| self.exits >= EXITS_MAX)
+        {
+            plans.retain(|plan| !matches!(plan.health, Health::Exits(_)));
+        }
+    }
+
+    /// Returns whether an operator can have reset the attempts between two deliveries.
+    fn may_reset_attempts(&self, one: &DeliveryRecord, other: &DeliveryRecord) -> bool {
+        let from = one.period.from.min(other.period.from);
+        let until = one.period.until.max(other.period.until);
+        let moves = self.moves.iter().map(|it| &it.period);
+        let mut resets = moves.chain(&self.requeues);
+        one.group == WORKERS && resets.any(|it| it.from < until && from < it.until)
+    }
+
     fn deliveries_of(&self, offset: u64) -> impl Iterator<Item = &DeliveryRecord> {
         self.deliveries.iter().filter(move |it| it.offset == offset)
     }
@@ -82,6 +117,27 @@ impl LogRecords {
 }
 
 impl Journal {
+    /// Records a delivery, and checks that each earlier one of its message has counted as an
+    /// attempt, however it has ended.
+    pub(super) fn record_delivery(&mut self, delivery: DeliveryRecord) {
+        let logs = &self.logs;
+        let earlier = || {
+            let all = logs.deliveries_of(delivery.offset);
+            all.filter(|it| it.group == delivery.group)
+        };
+        let follows_exit = earlier().any(|it| matches!(it.health, Health::Exits(_)));
+        let violation = earlier()
+            .find(|it| it.attempt == delivery.attempt && !logs.may_reset_attempts(it, &delivery))
+            .map(|it| format!("a received delivery is no attempt: {it:?} precedes {delivery:?}"));
+        if follows_exit {
+            self.coverage.reach(AFTER_EXIT);
+        }
+        if let Some(violation) = violation {
+            self.fail(violation);
+        }
+        self.logs.deliveries.push(delivery);
+    }
+
     /// Returns the behaviour of all workers, if an outage is in progress.
     pub(super) fn outage_health(&mut self) -> Option<Health> {
         let now = self.stamp();
@@ -95,7 +151,10 @@ impl Journal {
     /// Returns whether a rejection or lost deliveries can have turned a message into a dead letter.
     fn explains_dead_letter(&self, offset: u64) -> bool {
         let stalls = self.logs.deliveries_of(offset);
-        let stalls = stalls.filter(|it| it.health == Health::Stalls).count();
+        // A worker that has exited holds its deliveries for as long as its shutdown is delayed.
+        let stalls = stalls
+            .filter(|it| matches!(it.health, Health::Stalls | Health::Exits(_)))
+            .count();
         // A fault can lose the delivery of its own node, and another one during the failover.
         self.logs.rejected.contains(&offset) || stalls + 2 * self.faults.len() >= LOST_MAX
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::calls::{Health, ProducerPlan, WorkerPlan};
+use super::calls::{ExitOrder, Health, ProducerPlan, WorkerPlan};
 use crate::api::actions::{ARGUMENTS, Argument, LogCall, NodeAction, StepAction};
 use crate::api::generator::Dice;
 use crate::api::world::{NodeSettings, Subject, WorldSetup, WorldStep};
@@ -58,6 +58,8 @@ pub(in crate::api) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldSte
     let has_faults = dice.percent(50);
     enabled.extend(actions().into_iter().filter(|action| match action {
         StepAction::Log(LogCall::TimeRecovery) => false,
+        // A restart excuses failures, like a fault.
+        StepAction::Log(LogCall::ExitAtJob) => has_faults && dice.percent(50),
         StepAction::Log(call) => !LONG_TRIALS.contains(call) && dice.percent(50),
         StepAction::Node(NodeAction::Pause) => dice.percent(40),
         _ => has_faults && dice.percent(40),
@@ -109,6 +111,8 @@ pub(super) fn plan_of(call: LogCall, argument: Argument) -> Option<WorkerPlan> {
         LogCall::FailJobs => Health::RetriesImmediately,
         LogCall::DropJobs => Health::ReturnsErrors,
         LogCall::StallJobs => Health::Stalls,
+        LogCall::ExitAtJob if argument.key() == 0 => Health::Exits(ExitOrder::DropFirst),
+        LogCall::ExitAtJob => Health::Exits(ExitOrder::ShutdownFirst),
         _ => return None,
     };
     // The last quarter of the arguments contains every combination of the other choices.
@@ -154,7 +158,11 @@ pub(in crate::api) fn describe(call: LogCall, argument: Argument) -> String {
         LogCall::AppendKeyed => format!("log.with_key({key}).append_many({count} jobs)"),
         LogCall::AppendPoison => format!("log.with_key({key}).append(a job that always fails)"),
         LogCall::AppendInvalid => format!("log.with_key({key}).append(a job to reject)"),
-        LogCall::Work | LogCall::FailJobs | LogCall::DropJobs | LogCall::StallJobs => {
+        LogCall::Work
+        | LogCall::FailJobs
+        | LogCall::DropJobs
+        | LogCall::StallJobs
+        | LogCall::ExitAtJob => {
             let plan = plan_of(call, argument).expect("the step starts a worker");
             format!("start {plan:?}")
         }

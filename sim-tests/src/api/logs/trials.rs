@@ -7,7 +7,7 @@ use smalti_sim::sleep;
 
 use super::calls::{Health, Job, JobKind, ProducerPlan, TypedLog, WORKERS, WorkerPlan, key_of};
 use super::model::OutageRecord;
-use crate::api::actions::{Argument, LogCall};
+use crate::api::actions::{Argument, LogCall, NodeAction};
 use crate::api::engine::{Completion, Script};
 use crate::api::journal::Stamp;
 
@@ -17,6 +17,8 @@ const TIMED: &str = "timed";
 /// The time in which the calls end, and then the messages. It is twice the command timeout, and
 /// covers the expiry of a session, the longest backoff and a head start.
 const ENDS_WITHIN: Duration = Duration::from_secs(90);
+/// The time for which a node is down after its worker has exited.
+const RESTART_DELAY: Duration = Duration::from_millis(200);
 /// The number of messages that starve one worker if they always fail, and always come first.
 const POISON_MESSAGES: usize = 8;
 /// The number of failed attempts after which a message follows the new ones.
@@ -132,8 +134,28 @@ impl Script {
         .await;
     }
 
+    /// Shuts down and restarts the processes whose workers have exited.
+    pub(in crate::api) fn restart_exited(&self) {
+        if self.journal().logs.has_ended_exits {
+            return;
+        }
+        let exiting = std::mem::take(&mut self.journal().logs.exiting);
+        for process in exiting {
+            let node = self.journal().process(process).node;
+            if self.journal().process(process).stopped < Stamp::NEVER {
+                continue;
+            }
+            if self.outages.borrow().contains_key(&node) {
+                self.journal().logs.exiting.push(process);
+            } else {
+                self.begin_outage(node, NodeAction::Shutdown, Some(RESTART_DELAY));
+            }
+        }
+    }
+
     /// Replaces all workers with healthy ones, and checks the consumer group once it is idle.
     pub(in crate::api) async fn finish_log(&self, steps: &[Completion]) {
+        self.journal().logs.has_ended_exits = true;
         self.repair_all().await;
         let have_ended = || steps.iter().all(Completion::is_done);
         if !self.wait(ENDS_WITHIN, have_ended).await {

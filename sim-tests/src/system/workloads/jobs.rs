@@ -24,7 +24,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// With the shipped settings, the workers instead reject a poison message at this attempt.
 const DELIVERIES_MAX: u32 = 3;
 /// The time after a graceful stop within which another worker must receive the server's messages.
-/// This limit is shorter than the expiry of a session, and includes the time of the shutdown.
+/// This limit is shorter than the expiry of a session. It includes the time of the shutdown, but
+/// not the backoff.
 const HANDOVER_MAX: Duration = Duration::from_secs(8);
 
 const ACK: OperationKind = OperationKind::waiting("acknowledgement");
@@ -81,6 +82,7 @@ impl Drop for JobGuard<'_> {
         let is_graceful = unconstrained(replica.terminated()).now_or_never().is_some();
         if is_graceful && let Some(mut interrupted) = jobs.interrupted.current(&jobs.run) {
             interrupted.insert(delivery.offset, jobs.run.elapsed());
+            jobs.neglect(delivery);
         }
     }
 }
@@ -177,7 +179,9 @@ impl Jobs {
         let are_healthy = self.sick.is_none() && self.outage.is_empty();
         if let Some(at) = stopped_at.filter(|_| !is_dead) {
             let delay = run.elapsed() - at;
-            let is_late = delay >= HANDOVER_MAX;
+            // The stop has failed the previous attempt.
+            let backoff = SECOND / 2 * (1 << delivery.attempt.saturating_sub(2).min(6));
+            let is_late = delay >= HANDOVER_MAX + backoff;
             if are_healthy && run.contract().is_calm_since(at.saturating_sub(15 * SECOND)) {
                 reached("a graceful stop returned a message");
                 assert!(

@@ -311,7 +311,7 @@ fn the_delivery_of_a_cancelled_call_is_dropped_after_its_timeout() {
 #[cfg(feature = "long")]
 #[test]
 fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
-    for (is_graceful, attempt, limit) in [(true, 1, SECOND), (false, 2, 15 * SECOND)] {
+    for (is_graceful, limit) in [(true, 2 * SECOND), (false, 15 * SECOND)] {
         run(3, async move |cluster| {
             let [a, b, _c] = cluster.open(MEMBERS, &durable()).await;
             append(&a, 0..1).await;
@@ -324,7 +324,7 @@ fn a_shutdown_returns_its_deliveries_and_a_crash_after_the_session() {
             } else {
                 cluster.control().crash("a");
             }
-            drop(next(&mut other, 0, attempt).await);
+            drop(next(&mut other, 0, 2).await);
             assert!(cluster.now() - before < limit);
             assert!(!is_graceful || delivery.is_expired());
             Ok(())
@@ -458,7 +458,7 @@ fn a_delivery_that_expires_during_an_outage_returns_once_it_is_dropped() {
         sleep(15 * SECOND).await;
         assert!(delivery.is_expired());
         drop(delivery);
-        drop(next(&mut worker, 0, 1).await);
+        drop(next(&mut worker, 0, 2).await);
         Ok(())
     });
 }

@@ -25,6 +25,8 @@ mod event_digests;
 #[cfg(feature = "long")]
 mod event_order;
 #[cfg(feature = "long")]
+mod exits;
+#[cfg(feature = "long")]
 mod failover;
 #[cfg(feature = "long")]
 mod full_disks;
