@@ -166,6 +166,10 @@ pub struct Decoder<'a> {
     pub(super) undecodable: Option<DecodeError>,
     /// Whether such a value ends the decoding, so that no error is retained for each value.
     pub(super) stops_at_undecodable: bool,
+    /// Whether elements are skipped and replaced with units, except for the bounds of ranges.
+    pub(super) skips_elements: bool,
+    /// The size in bytes of the longest element so far.
+    pub(super) element_len_max: usize,
     /// The number of [items](COMMAND_ITEMS_MAX) so far.
     pub(super) items: usize,
     /// The number of expected values so far.
@@ -191,6 +195,13 @@ impl<'a> Decoder<'a> {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the bytes of the next element, or `None` if the decoder skips it.
+    pub(super) fn next_element(&mut self) -> Result<Option<&'a [u8]>, ElementDecodeError> {
+        let bytes: &[u8] = self.next()?;
+        self.element_len_max = self.element_len_max.max(bytes.len());
+        Ok((!self.skips_elements).then_some(bytes))
     }
 
     /// Decodes the next value, which must not contain elements.
@@ -295,12 +306,15 @@ impl<T: Decode> Decode for Bound<T> {
     type Types = T::Types;
 
     fn decode(from: &mut Decoder<'_>, types: T::Types) -> Result<Self, ElementDecodeError> {
-        Ok(match from.next()? {
+        let skips_elements = std::mem::take(&mut from.skips_elements);
+        let bound = match from.next()? {
             0_u32 => Self::Unbounded,
             1 => Self::Included(T::decode(from, types)?),
             2 => Self::Excluded(T::decode(from, types)?),
             _ => return Err(unknown_variant()),
-        })
+        };
+        from.skips_elements = skips_elements;
+        Ok(bound)
     }
 }
 

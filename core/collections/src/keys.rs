@@ -50,7 +50,9 @@ impl Decode for AnyKey {
     type Types = KeyType;
 
     fn decode(from: &mut Decoder<'_>, key_type: KeyType) -> Result<Self, ElementDecodeError> {
-        let bytes = from.next()?;
+        let Some(bytes) = from.next_element()? else {
+            return Ok(Self::UNIT);
+        };
         let key = (key_type.decode)(bytes).map_err(|error| {
             if value::is_well_formed(bytes) {
                 ElementDecodeError::IncompatibleKey(error)

@@ -24,6 +24,7 @@
 //! | `codec` | Encoding and decoding with type-erased elements |
 //! | `machine` | The state machine, which applies commands and records changes |
 //! | `command` | Batches of operations, and their outcomes |
+//! | `cost` | Estimates the cost of a command before it is applied |
 //! | `operations` | Builds commands from a writer's operations |
 //! | `unknown_fields` | Protects the fields that a writer's type does not know |
 //! | `caller` | Per-command state about the writer |
@@ -39,6 +40,7 @@ pub mod codec;
 pub mod collection;
 pub mod command;
 pub mod contents;
+mod cost;
 pub mod element;
 mod export;
 mod history;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::mutant;
+use smalti_base::time::Duration;
 use smalti_base::value::DecodeError;
-use smalti_consensus::application::ApplyContext;
+use smalti_consensus::application::{ApplyBudget, ApplyContext};
 use smalti_consensus::ids::Index;
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
@@ -15,6 +16,7 @@ use super::codec::{Decoder, ElementDecodeError};
 use super::collection::Collection;
 use super::command::{Command, Outcome, Response};
 use super::contents::{AnyChange, Contents, Map};
+use super::cost::CostMeter;
 use super::history::{ChangeCollector, History, HistoryEntry};
 use super::leases::LeaseTable;
 use super::snapshot::{self, FrozenContents, Metadata};
@@ -183,6 +185,9 @@ impl CollectionMachine {
                 return Outcome::Malformed.into();
             }
         };
+        if from.element_len_max > self.metadata.element_len_max {
+            Arc::make_mut(&mut self.metadata).element_len_max = from.element_len_max;
+        }
         let known_keys = self.metadata.reference_keys.iter().flatten().count();
         if from.reference_keys.iter().flatten().count() > known_keys {
             let metadata = Arc::make_mut(&mut self.metadata);
@@ -198,6 +203,41 @@ impl CollectionMachine {
             response.mismatches.clear();
         }
         response
+    }
+
+    /// Charges the estimated cost of applying the encoded `commands` to `budget`.
+    pub fn charge_commands(
+        &self,
+        commands: &mut dyn Iterator<Item = &[u8]>,
+        budget: &mut ApplyBudget,
+    ) {
+        let mut meter = self.meter(budget);
+        for bytes in commands {
+            meter.charge_bytes(bytes.len());
+            if meter.is_exceeded() {
+                return;
+            }
+            if let Some(command) = Command::decode(bytes) {
+                // A malformed command has no further cost, because it changes nothing.
+                let _ = self.contents.charge(command.operations, &mut meter);
+            }
+        }
+    }
+
+    /// Charges the estimated cost of an [expiry](Self::expire) at the time `now` to `budget`.
+    pub fn charge_expiry(&self, now: Duration, budget: &mut ApplyBudget) {
+        if let Some(map) = (&*self.contents as &dyn Any).downcast_ref::<Map>() {
+            map.charge_expiry(now, &mut self.meter(budget));
+        }
+    }
+
+    /// Returns a meter that has charged the cost which any change can have.
+    fn meter<'a>(&self, budget: &'a mut ApplyBudget) -> CostMeter<'a> {
+        let mut meter = CostMeter::new(budget, self.metadata.element_len_max);
+        // The change may reveal the contents, which frees the previous ones.
+        let previous = self.last_complete.as_ref();
+        meter.charge_elements(previous.map_or(0, |it| it.stored_elements()));
+        meter
     }
 
     fn require_version(&mut self, version: u32) {

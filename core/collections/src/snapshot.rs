@@ -11,7 +11,7 @@ use bytes::Bytes;
 use smalti_base::id::Digest;
 use smalti_base::value::DecodeError;
 use smalti_base::wire;
-use smalti_consensus::application::{ChunkStream, FrozenState};
+use smalti_consensus::application::{ApplyBudget, ChunkStream, FrozenState};
 use smalti_consensus::entries::COMMAND_LEN_MAX;
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
@@ -20,6 +20,7 @@ use super::codec::{
 };
 use super::collection::Collection;
 use super::contents::Contents;
+use super::cost::CostMeter;
 use super::keys::ReferenceKeys;
 
 /// The maximum number of items in a chunk.
@@ -40,6 +41,9 @@ pub(super) struct Metadata {
     /// The digest of the type names with which the first reference key was written.
     pub(super) key_names: Option<Digest>,
     pub(super) reference_keys: ReferenceKeys,
+    /// An upper bound on the size of the elements in bytes, for [estimates](crate::cost). It is not
+    /// encoded, and may differ between members.
+    pub(super) element_len_max: usize,
 }
 
 impl Metadata {
@@ -65,6 +69,7 @@ impl Metadata {
             version,
             key_names,
             reference_keys,
+            element_len_max: 0,
         })
     }
 }
@@ -86,6 +91,14 @@ pub struct FrozenContents {
 }
 
 impl FrozenContents {
+    /// Returns whether freeing the contents can exceed the `budget`.
+    #[must_use]
+    pub fn exceeds(&self, mut budget: ApplyBudget) -> bool {
+        let mut meter = CostMeter::new(&mut budget, self.metadata.element_len_max);
+        meter.charge_elements(self.contents.stored_elements());
+        meter.is_exceeded()
+    }
+
     /// Converts the contents into the typed collection `C`.
     pub fn into_collection<C: Collection>(self) -> C {
         C::of(self.contents)
@@ -175,9 +188,9 @@ pub(super) fn read(
 ) -> Result<Result<Metadata, DecodeError>, RestoreError> {
     let mut metadata = None;
     for chunk in chunks {
-        let restored = match metadata {
+        let restored = match &mut metadata {
             None => Metadata::decode(&chunk?, contents).map(|decoded| metadata = Some(decoded)),
-            Some(_) => restore_chunk(contents, &chunk?),
+            Some(metadata) => restore_chunk(contents, metadata, &chunk?),
         };
         match restored {
             Err(ElementDecodeError::IncompatibleKey(error)) => return Ok(Err(error)),
@@ -189,7 +202,11 @@ pub(super) fn read(
         .ok_or_else(|| RestoreError("the snapshot is empty".to_owned()))
 }
 
-fn restore_chunk(contents: &mut dyn Contents, chunk: &[u8]) -> Result<(), ElementDecodeError> {
+fn restore_chunk(
+    contents: &mut dyn Contents,
+    metadata: &mut Metadata,
+    chunk: &[u8],
+) -> Result<(), ElementDecodeError> {
     let mut from = Decoder::new(chunk);
     let count: u32 = from.next()?;
     if count == 0 || count > ITEMS_MAX {
@@ -200,6 +217,7 @@ fn restore_chunk(contents: &mut dyn Contents, chunk: &[u8]) -> Result<(), Elemen
     for _ in 0..count {
         contents.restore_next(&mut from)?;
     }
+    metadata.element_len_max = metadata.element_len_max.max(from.element_len_max);
     end_chunk(&from)
 }
 

@@ -210,7 +210,10 @@ impl Decode for AnyValue {
     type Types = ValueType;
 
     fn decode(from: &mut Decoder<'_>, value_type: ValueType) -> Result<Self, ElementDecodeError> {
-        let value = value_type.0(from.next()?);
+        let Some(bytes) = from.next_element()? else {
+            return Ok(Self::UNIT);
+        };
+        let value = value_type.0(bytes);
         if let Err(error) = value.decoded() {
             from.undecodable = Some(error.clone());
             if from.stops_at_undecodable {

@@ -450,6 +450,10 @@ impl WatchTable {
             let Some(key) = change.key() else {
                 return self.make_all_ready(number, woken);
             };
+            // A watch of all keys is ready after the first change of a large write.
+            if self.idle.is_empty() {
+                continue;
+            }
             let point = Interval::new(
                 Cut::At(key.clone(), KeySide::Below),
                 Cut::At(key.clone(), KeySide::Above),

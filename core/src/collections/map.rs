@@ -388,10 +388,6 @@ writes!([K: Key, V: Value] Map<K, V> {
         Operation::RemoveMany(keys.into_iter().map(AnyKey::new).collect());
 
     /// Removes the keys in `range` atomically and returns their number. O(log n) per key.
-    ///
-    /// Removing a million keys at once can cause an election, because the leader sends no
-    /// heartbeats while it removes them. Remove smaller ranges, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run
@@ -418,10 +414,6 @@ writes!([K: Key, V: Value] Map<K, V> {
     fn remove_range(range: impl KeyBounds<K>) -> u64 = Operation::RemoveRange(erased(range));
 
     /// Removes all entries and returns their number. O(1) for the caller.
-    ///
-    /// Removing a million keys at once can cause an election, because the leader sends no
-    /// heartbeats while it frees them. Remove them in several writes, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run

@@ -67,6 +67,7 @@ mod client;
 pub(crate) mod collection_kind;
 mod config;
 pub(crate) mod declare;
+mod deferred_drop;
 mod error;
 mod feature;
 mod gateway_watches;

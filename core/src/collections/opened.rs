@@ -23,7 +23,7 @@ use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;
 use crate::groups::{
-    Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus,
+    Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus, Groups,
     LocalReplica, NoOp, QueryError, Waiting,
 };
 use crate::runtime::BoxFuture;
@@ -119,17 +119,23 @@ impl CollectionType {
     pub(crate) async fn host(
         self,
         id: StoreId,
+        groups: &Groups,
         group: GroupBuilder<NoOp>,
         config: &CollectionConfig,
     ) -> Result<(), Error> {
-        self.join(id, group, &self.new_state(), config, false)
+        self.join(id, group, &self.new_state(groups), config, false)
             .await
             .map(drop)
     }
 
     /// Returns the replica with which a host joins.
-    pub(crate) fn hosted_replica(self, id: StoreId, config: &CollectionConfig) -> LocalReplica {
-        self.replica(id, &self.new_state(), config, false)
+    pub(crate) fn hosted_replica(
+        self,
+        id: StoreId,
+        groups: &Groups,
+        config: &CollectionConfig,
+    ) -> LocalReplica {
+        self.replica(id, &self.new_state(groups), config, false)
     }
 
     fn replica(
@@ -156,8 +162,9 @@ impl CollectionType {
         }
     }
 
-    fn new_state(self) -> Arc<ReplicaShared> {
-        Arc::new(ReplicaShared::new((self.new_machine)()))
+    fn new_state(self, groups: &Groups) -> Arc<ReplicaShared> {
+        let spawner = groups.context().tasks.runtime().clone();
+        Arc::new(ReplicaShared::new((self.new_machine)(), spawner))
     }
 
     /// Joins `group` with the empty state `shared`. Returns the state that the member uses, which
@@ -210,7 +217,7 @@ impl OpenCollection {
         let id = name.id;
         let writes = matches!(mode, OpenMode::Writer | OpenMode::OnlineWriter);
         let group = config.group(network.groups(), collection.kind, name)?;
-        let shared = collection.new_state();
+        let shared = collection.new_state(network.groups());
         match collection.join(id, group, &shared, &config, !writes).await {
             Ok((group, access, shared)) => Ok(Self {
                 id,

@@ -306,10 +306,6 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     /// Atomically removes the entries whose priorities are in `range`, and returns their number.
     ///
     /// Finding the range is O(log n), and so is removing each entry.
-    ///
-    /// Removing a million entries at once can cause an election, because the leader sends no
-    /// heartbeats while it removes them. Remove smaller ranges, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run
@@ -343,10 +339,6 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
     /// Sets the maximum number of entries, or removes the limit if `capacity` is `None`.
     ///
     /// Returns the number of evicted entries. O(log n) per evicted entry.
-    ///
-    /// Removing a million entries at once can cause an election, because the leader sends no
-    /// heartbeats while it removes them. Lower the capacity in steps, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run
@@ -375,10 +367,6 @@ writes!([P: Key, K: Key, V: Value] PriorityQueue<P, K, V> {
 
     /// Removes all entries and returns their number. The capacity is unchanged. O(1) for the
     /// caller.
-    ///
-    /// Removing a million entries at once can cause an election, because the leader sends no
-    /// heartbeats while it frees them. Remove them in several writes, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run

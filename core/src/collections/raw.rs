@@ -119,10 +119,6 @@ impl RawClient {
 
     /// Removes a range of keys from a map, and returns their number.
     ///
-    /// Removing a million keys at once can cause an election, because the leader sends no
-    /// heartbeats while it removes them. Remove smaller ranges, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
-    ///
     /// # Errors
     /// Fails under the same conditions as [`insert`](Self::insert).
     pub async fn remove_range(&self, keys: EncodedRange) -> Result<Executed<u64>, WriteError<()>> {

@@ -5,19 +5,23 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use bytes::{Bytes, BytesMut};
 use smalti_base::id::UniqueId;
 use smalti_base::sync::IgnorePoison;
+use smalti_base::time::Duration;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_base::wire;
 use smalti_collections::{CollectionMachine, Command, Outcome, Response};
 use smalti_consensus::application::{
-    ApplyContext, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
+    ApplyBudget, ApplyContext, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
 };
+use smalti_consensus::config::Config;
 use smalti_consensus::ids::Version;
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
+use super::deferred_drop::DeferredDrop;
 use super::error::incompatible_key;
 use super::shared_snapshot::{Readers, SharedSnapshot};
 use super::view::ErasedView;
 use crate::groups::{CommandCodec, push_output, push_refusal};
+use crate::runtime::Spawner;
 
 /// The minimum size in bytes of a long command. The member creates a view of the contents before it
 /// applies a long command.
@@ -34,14 +38,16 @@ pub(super) struct ReplicaShared {
     pub(super) snapshot: SharedSnapshot,
     /// The error for a key that prevents this node from participating, if any.
     pub(super) conflict: OnceLock<DecodeError>,
+    spawner: Arc<dyn Spawner>,
 }
 
 impl ReplicaShared {
     /// Creates the shared state for an empty state machine.
-    pub(super) fn new(machine: CollectionMachine) -> Self {
+    pub(super) fn new(machine: CollectionMachine, spawner: Arc<dyn Spawner>) -> Self {
         Self {
             snapshot: SharedSnapshot::new(machine),
             conflict: OnceLock::new(),
+            spawner,
         }
     }
 }
@@ -55,6 +61,8 @@ pub(super) struct CollectionReplica {
     /// mutex.
     machine: Mutex<Option<Box<CollectionMachine>>>,
     shared: Arc<ReplicaShared>,
+    /// The member frees contents on a blocking thread if they exceed this budget.
+    drop_budget: ApplyBudget,
     // Copies that the worker reads in every turn, without a lock.
     undecodable_values: u64,
     highest_required_version: u32,
@@ -66,6 +74,7 @@ impl CollectionReplica {
             kind,
             machine: Mutex::new(None),
             shared,
+            drop_budget: ApplyBudget::new(&Config::default()),
             undecodable_values: 0,
             highest_required_version: 0,
         }
@@ -162,6 +171,14 @@ impl ReplicatedState for CollectionReplica {
         self.change(Readers::Wait, |machine| machine.expire(context));
     }
 
+    fn charge_commands(&self, commands: &mut dyn Iterator<Item = &[u8]>, budget: &mut ApplyBudget) {
+        self.read(|machine| machine.charge_commands(commands, budget));
+    }
+
+    fn charge_timers(&self, elapsed: Duration, budget: &mut ApplyBudget) {
+        self.read(|machine| machine.charge_expiry(elapsed, budget));
+    }
+
     fn adds_data(&self) -> fn(&[u8]) -> bool {
         |bytes| Command::decode(bytes).is_none_or(|command| !command.adds_no_data)
     }
@@ -180,7 +197,12 @@ impl ReplicatedState for CollectionReplica {
     }
 
     fn freeze(&self) -> Box<dyn FrozenState> {
-        Box::new(self.read(CollectionMachine::freeze))
+        let contents = self.read(CollectionMachine::freeze);
+        if contents.exceeds(self.drop_budget) {
+            Box::new(DeferredDrop::new(contents, &self.shared.spawner))
+        } else {
+            Box::new(contents)
+        }
     }
 
     fn restore(&mut self, chunks: ChunkReader) -> Result<(), RestoreError> {
@@ -222,7 +244,10 @@ impl ReplicatedState for CollectionReplica {
         if let Some(version) = version {
             machine.begin_history(version.index);
         }
-        self.shared.snapshot.publish(machine, version);
+        let superseded = self.shared.snapshot.publish(machine, version);
+        if superseded.exceeds(self.drop_budget) {
+            drop(DeferredDrop::new(superseded, &self.shared.spawner));
+        }
     }
 
     fn refusal(&self) -> Option<StateRefusal> {

@@ -165,10 +165,6 @@ writes!([T: Key] Set<T> {
         Operation::RemoveMany(items.into_iter().map(AnyKey::new).collect());
 
     /// Removes all items and returns their number. O(1) for the caller.
-    ///
-    /// Removing a million items at once can cause an election, because the leader sends no
-    /// heartbeats while it frees them. Remove them in several writes, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run

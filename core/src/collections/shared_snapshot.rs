@@ -9,15 +9,17 @@
 //! applied, the member holds the state machine. A reader then receives the existing view if there
 //! is one, and otherwise blocks until the state machine is returned.
 
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::task::Waker;
 
 use smalti_base::id::Digest;
 use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_collections::{
-    AnyChange, CollectionMachine, FrozenContents, History, KeyRange, Published, WatchId, WatchTable,
+    AnyChange, CollectionMachine, FrozenContents, History, HistoryEntry, KeyRange, Published,
+    WatchId, WatchTable,
 };
+use smalti_consensus::application::ApplyBudget;
 use smalti_consensus::ids::Version;
 
 use super::view::ErasedView;
@@ -66,6 +68,26 @@ pub(super) struct PublishedState {
     published: u64,
     /// The number of readers that are blocked until the state machine is returned.
     waiting: usize,
+}
+
+/// The data that a publication has replaced, which may be the last owner of many elements.
+pub(super) struct Superseded {
+    view: Option<ErasedView>,
+    /// The copy of the history, if a job has held the state machine.
+    history: Option<History<AnyChange>>,
+    evicted: Vec<Arc<HistoryEntry<AnyChange>>>,
+}
+
+impl Superseded {
+    /// Returns whether dropping the data can exceed the `budget`. Without a job, it frees only the
+    /// elements that the member has changed within its budget.
+    pub(super) fn exceeds(&self, mut budget: ApplyBudget) -> bool {
+        if self.history.is_none() {
+            return false;
+        }
+        budget.charge(self.evicted.iter().map(|it| it.changes.len() as u64).sum());
+        budget.is_exceeded() || self.view.as_ref().is_some_and(|it| it.exceeds(budget))
+    }
 }
 
 /// The history that watches read.
@@ -123,8 +145,12 @@ impl SharedSnapshot {
     }
 
     /// Publishes the contents of `machine` at `version`, and wakes the conditions and the watches
-    /// that are concerned.
-    pub(super) fn publish(&self, mut machine: Box<CollectionMachine>, version: Option<Version>) {
+    /// that are concerned. Returns the data that is no longer published.
+    pub(super) fn publish(
+        &self,
+        mut machine: Box<CollectionMachine>,
+        version: Option<Version>,
+    ) -> Superseded {
         let mut state = self.lock();
         state.applied = version;
         state.latest = version;
@@ -135,10 +161,8 @@ impl SharedSnapshot {
         }
         state.published += 1;
         state.unverified_keys = machine.unverified_keys();
-        // Drop the old view after releasing the lock, because it may be the last owner of much
-        // data.
-        let outdated_view = state.view.take_if(|_| !mutant!(StateNotPublished));
-        let previous = (outdated_view, state.history.take());
+        let view = state.view.take_if(|_| !mutant!(StateNotPublished));
+        let history = state.history.take();
         let woken = state.watches.dispatch(Published {
             history: machine.history(),
             version,
@@ -147,7 +171,11 @@ impl SharedSnapshot {
         state.machine = Some(machine);
         self.release(state);
         woken.into_iter().for_each(Waker::wake);
-        drop((previous, evicted));
+        Superseded {
+            view,
+            history,
+            evicted,
+        }
     }
 
     /// Advances the version of the unchanged contents, which wakes only the watches that have

@@ -192,10 +192,6 @@ writes!([T: Value] Vec<T> {
     fn swap(a: usize, b: usize) -> () = Operation::Swap(a as u64, b as u64);
 
     /// Shortens the vec to `len` items and returns the number of removed items. O(log n).
-    ///
-    /// Removing a million items at once can cause an election, because the leader sends no
-    /// heartbeats while it frees them. Remove them in several writes, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run
@@ -248,10 +244,6 @@ writes!([T: Value] Vec<T> {
         Operation::Extend(items.into_iter().map(AnyValue::new).collect());
 
     /// Removes all items and returns their number. O(1) for the caller.
-    ///
-    /// Removing a million items at once can cause an election, because the leader sends no
-    /// heartbeats while it frees them. Remove them in several writes, or enable
-    /// [`blocking_apply`](crate::groups::ConsensusConfig::blocking_apply).
     writer {
         /// # Examples
         /// ```no_run

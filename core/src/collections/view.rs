@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use smalti_collections::{Collection, CollectionMachine, FrozenContents, UndecodableValue};
+use smalti_consensus::application::ApplyBudget;
 use smalti_consensus::ids::Version;
 
 /// An immutable snapshot of a collection and its version. Cloning a view is cheap.
@@ -45,6 +46,11 @@ impl ErasedView {
             hidden: machine.is_hidden().then(|| machine.freeze()),
             version,
         }
+    }
+
+    /// Returns whether freeing the contents can exceed the `budget`.
+    pub(super) fn exceeds(&self, budget: ApplyBudget) -> bool {
+        self.contents.exceeds(budget) || self.hidden.iter().any(|it| it.exceeds(budget))
     }
 
     /// Returns the current contents, whose values must not be passed to the application.

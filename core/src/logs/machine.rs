@@ -18,7 +18,7 @@ use smalti_collections::log::{
     WorkerReply, key_prefix,
 };
 use smalti_consensus::application::{
-    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
+    ApplyBudget, ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
 };
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
@@ -263,6 +263,28 @@ impl ReplicatedState for LogMachine {
     fn on_timer(&mut self, context: ApplyContext, id: u64) {
         self.shared.state().on_timer(id, context);
         self.shared.changed.send_replace(());
+    }
+
+    fn charge_commands(&self, commands: &mut dyn Iterator<Item = &[u8]>, budget: &mut ApplyBudget) {
+        // These commands are rare, and can affect all messages of a consumer group.
+        let is_bulk = |mut command: &[u8]| {
+            matches!(
+                wire::take(&mut command),
+                Ok(LogOperation::Control(
+                    _,
+                    LogControl::Delete
+                        | LogControl::Move(_)
+                        | LogControl::DiscardWaiting(_)
+                        | LogControl::RequeueDeadLetters(_)
+                        | LogControl::DropDeadLetters(_)
+                ))
+            )
+        };
+        for command in commands {
+            if is_bulk(command) {
+                return budget.exceed();
+            }
+        }
     }
 
     fn refers_to_events(&self) -> bool {

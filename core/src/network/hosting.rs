@@ -203,7 +203,7 @@ impl Network {
         };
         let replica = match contents {
             HostedType::Collection(collection) => {
-                collection.hosted_replica(StoreId::from(&*host.prefix), &host.config)
+                collection.hosted_replica(StoreId::from(&*host.prefix), &host.groups, &host.config)
             }
             HostedType::Log(_) => crate::logs::replica(&host.groups, &host.config),
         };
@@ -569,7 +569,9 @@ impl GroupHost {
         let group = self.builder(name)?;
         let config = &self.config;
         match self.contents {
-            HostedType::Collection(collection) => collection.host(id, group, config).await,
+            HostedType::Collection(collection) => {
+                collection.host(id, &self.groups, group, config).await
+            }
             HostedType::Log(retention) => {
                 let joined = crate::logs::join(&self.groups, group, config, retention, None);
                 joined.await.map(drop)

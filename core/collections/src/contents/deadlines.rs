@@ -23,6 +23,12 @@ impl Deadlines {
         self.queue.get_min()
     }
 
+    /// Returns the keys that are due at `now`, earliest first.
+    pub(super) fn due(&self, now: Duration) -> impl Iterator<Item = &AnyKey> {
+        let due = self.queue.iter().take_while(move |(at, _)| *at <= now);
+        due.map(|(_, key)| key)
+    }
+
     /// Replaces or removes the deadline of `key`.
     pub(super) fn set(&mut self, key: &AnyKey, deadline: Option<Duration>) {
         if let Some(previous) = self.by_key.remove(key) {

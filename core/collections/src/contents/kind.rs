@@ -9,6 +9,7 @@ use super::AnyChange;
 use crate::caller::CommandCaller;
 use crate::codec::{Decode, Decoder, ElementDecodeError, Encode, Encoder};
 use crate::command::{Command, OperationFailure, Outcome, RESULTS_LEN_MAX, Response};
+use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType, type_mismatch};
 use crate::history::ChangeCollector;
 use crate::{AnyValue, ElementEncodeError, Reply};
@@ -41,8 +42,21 @@ pub trait Contents: Any + Send + Sync {
     /// Fails if the operations cannot be decoded.
     fn check(&self, from: &mut Decoder<'_>) -> Result<(), ElementDecodeError>;
 
+    /// Charges the estimated cost of the encoded `operations`, until the budget is exceeded.
+    ///
+    /// # Errors
+    /// Fails if the operations cannot be decoded.
+    fn charge(
+        &self,
+        operations: &[u8],
+        meter: &mut CostMeter<'_>,
+    ) -> Result<(), ElementDecodeError>;
+
     /// Returns the number of elements, or zero for a kind that is never large.
     fn item_count(&self) -> usize;
+
+    /// Returns the number of elements that dropping the contents frees.
+    fn stored_elements(&self) -> usize;
 
     /// Returns a cursor over the current snapshot items, whose order depends only on the contents.
     fn item_cursor(&self) -> ItemCursor;
@@ -87,6 +101,11 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
         0
     }
 
+    /// See [`Contents::stored_elements`].
+    fn stored_count(&self) -> usize {
+        self.element_count()
+    }
+
     /// See [`Contents::key_types`]. The default is for kinds without keys.
     fn ordered_types(&self) -> Vec<KeyType> {
         Vec::new()
@@ -99,6 +118,10 @@ pub(crate) trait ContentsKind: Clone + Send + Sync + 'static {
 
     /// See [`Contents::undecodable_values`].
     fn undecodable_count(&self) -> u64;
+
+    /// Charges the work of an operation beyond that on the elements which it contains. These are
+    /// units, apart from the bounds of a range.
+    fn charge_operation(&self, operation: &Self::Operation, meter: &mut CostMeter<'_>);
 
     /// Executes an operation and records its changes.
     ///
@@ -182,8 +205,31 @@ impl<K: ContentsKind> Contents for K {
         Ok(())
     }
 
+    fn charge(
+        &self,
+        operations: &[u8],
+        meter: &mut CostMeter<'_>,
+    ) -> Result<(), ElementDecodeError> {
+        let mut from = Decoder {
+            skips_elements: true,
+            ..Decoder::new(operations)
+        };
+        while !from.rest.is_empty() && !meter.is_exceeded() {
+            let items_before = from.items;
+            from.count_items(1)?;
+            let operation = K::Operation::decode(&mut from, self.types().0)?;
+            meter.charge_elements(from.items - items_before);
+            self.charge_operation(&operation, meter);
+        }
+        Ok(())
+    }
+
     fn item_count(&self) -> usize {
         self.element_count()
+    }
+
+    fn stored_elements(&self) -> usize {
+        self.stored_count()
     }
 
     fn item_cursor(&self) -> ItemCursor {

@@ -14,6 +14,7 @@ use crate::codec::{
     unknown_variant,
 };
 use crate::command::OperationFailure;
+use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
@@ -145,6 +146,11 @@ impl Map {
             };
             self.remove(key, changes);
         }
+    }
+
+    /// Charges the cost of an [expiry](Self::expire) at `now`.
+    pub(crate) fn charge_expiry(&self, now: Duration, meter: &mut CostMeter<'_>) {
+        meter.charge_each(self.deadlines.due(now).take(EXPIRED_MAX));
     }
 
     fn insert(
@@ -345,6 +351,27 @@ impl ContentsKind for Map {
 
     fn undecodable_count(&self) -> u64 {
         self.undecodable
+    }
+
+    fn charge_operation(&self, operation: &MapOperation, meter: &mut CostMeter<'_>) {
+        match operation {
+            MapOperation::RemoveRange(keys) => {
+                if is_ordered(keys) {
+                    meter.charge_each(self.entries.range::<_, AnyKey>(keys.clone()));
+                }
+            }
+            MapOperation::Clear => meter.charge_elements(self.len()),
+            MapOperation::Insert(..)
+            | MapOperation::Extend(_)
+            | MapOperation::CompareExchange { .. }
+            | MapOperation::Update(..)
+            | MapOperation::Remove(_)
+            | MapOperation::RemoveMany(_)
+            | MapOperation::Require { .. }
+            | MapOperation::InsertWithTtl(..)
+            | MapOperation::InsertIfAbsent(..)
+            | MapOperation::SetTtl(..) => {}
+        }
     }
 
     fn execute_operation(

@@ -14,10 +14,11 @@ use crate::codec::{
     unknown_variant,
 };
 use crate::command::OperationFailure;
+use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ExpectedValue, ValueType};
-use crate::{QueueChange, Reply};
+use crate::{KeyRange, QueueChange, Reply};
 
 /// The collector of changes.
 type QueueChanges = ChangeCollector<AnyChange>;
@@ -220,21 +221,18 @@ impl PriorityQueue {
         }
     }
 
-    fn remove_range(
-        &mut self,
-        range: (Bound<AnyKey>, Bound<AnyKey>),
-        changes: &mut QueueChanges,
-    ) -> u64 {
-        if !is_ordered(&range) {
-            return 0;
-        }
-        let (start, end) = &range;
-        let range = (
-            boundary(start, Ordering::Greater),
-            boundary(end, Ordering::Less),
-        );
-        let order_keys = self.order.range(range);
-        let keys: Vec<AnyKey> = order_keys.map(|(_, key)| key.clone()).collect();
+    /// Returns the keys whose priorities are in `range`.
+    fn keys_in<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a AnyKey> {
+        let (start, end) = range;
+        let order_keys = is_ordered(range).then(|| {
+            let start = boundary(start, Ordering::Greater);
+            self.order.range((start, boundary(end, Ordering::Less)))
+        });
+        order_keys.into_iter().flatten().map(|(_, key)| key)
+    }
+
+    fn remove_range(&mut self, range: &KeyRange, changes: &mut QueueChanges) -> u64 {
+        let keys: Vec<AnyKey> = self.keys_in(range).cloned().collect();
         for key in &keys {
             self.remove(key, changes);
         }
@@ -454,6 +452,29 @@ impl ContentsKind for PriorityQueue {
         self.undecodable
     }
 
+    fn charge_operation(&self, operation: &QueueOperation, meter: &mut CostMeter<'_>) {
+        match operation {
+            QueueOperation::RemoveRange(start, end) => {
+                meter.charge_each(self.keys_in(&(start.clone(), end.clone())));
+            }
+            QueueOperation::SetCapacity(Some(capacity)) => {
+                meter.charge_elements((self.len() as u64).saturating_sub(*capacity) as usize);
+            }
+            QueueOperation::Clear => meter.charge_elements(self.len()),
+            QueueOperation::Insert(..)
+            | QueueOperation::Extend(_)
+            | QueueOperation::UpdatePriority(..)
+            | QueueOperation::UpdateValue(..)
+            | QueueOperation::CompareExchangeValue { .. }
+            | QueueOperation::Remove(_)
+            | QueueOperation::RemoveKeys(_)
+            | QueueOperation::PopMin
+            | QueueOperation::PopMax
+            | QueueOperation::SetCapacity(None)
+            | QueueOperation::InsertIfAbsent(..) => {}
+        }
+    }
+
     fn execute_operation(
         &mut self,
         operation: QueueOperation,
@@ -496,7 +517,7 @@ impl ContentsKind for PriorityQueue {
                 encoded(&(removed.count() as u64))
             }
             QueueOperation::RemoveRange(start, end) => {
-                encoded(&self.remove_range((start, end), changes))
+                encoded(&self.remove_range(&(start, end), changes))
             }
             QueueOperation::PopMin => encoded(&self.pop_min(changes)),
             QueueOperation::PopMax => encoded(&self.pop(self.order.get_max().cloned(), changes)),

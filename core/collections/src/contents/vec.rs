@@ -11,9 +11,14 @@ use crate::codec::{
     unknown_variant,
 };
 use crate::command::OperationFailure;
+use crate::cost::CostMeter;
 use crate::history::ChangeCollector;
 use crate::value::{AnyValue, ValueType};
 use crate::{OutOfBounds, Reply, VecChange};
+
+/// The cost in steps of an insertion or a removal between two items, which splits the tree and
+/// joins the halves again.
+const SPLIT_STEPS: usize = 128;
 
 /// The collector of changes.
 type VecChanges = ChangeCollector<AnyChange>;
@@ -188,6 +193,22 @@ impl ContentsKind for Vec {
 
     fn undecodable_count(&self) -> u64 {
         self.undecodable
+    }
+
+    fn charge_operation(&self, operation: &VecOperation, meter: &mut CostMeter<'_>) {
+        match operation {
+            VecOperation::Insert(..) | VecOperation::Remove(_) => meter.charge_steps(SPLIT_STEPS),
+            VecOperation::Truncate(len) => {
+                meter.charge_elements((self.len() as u64).saturating_sub(*len) as usize);
+            }
+            VecOperation::Clear => meter.charge_elements(self.len()),
+            VecOperation::PushBack(_)
+            | VecOperation::PushFront(_)
+            | VecOperation::PopBack
+            | VecOperation::PopFront
+            | VecOperation::Swap(..)
+            | VecOperation::Extend(_) => {}
+        }
     }
 
     fn execute_operation(

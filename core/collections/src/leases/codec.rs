@@ -15,6 +15,7 @@ use crate::codec::{
 };
 use crate::command::OperationFailure;
 use crate::contents::ContentsKind;
+use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::sessions::{EXPIRIES_MAX, Session, SessionId};
@@ -145,6 +146,28 @@ impl ContentsKind for LeaseTable {
 
     fn undecodable_count(&self) -> u64 {
         self.undecodable
+    }
+
+    fn stored_count(&self) -> usize {
+        self.sessions.values().map(|it| it.claims.len()).sum()
+    }
+
+    fn charge_operation(&self, operation: &LeaseOperation, meter: &mut CostMeter<'_>) {
+        match operation {
+            LeaseOperation::Update(Update { header, .. }) => {
+                let session = header.renewal.session;
+                self.charge_releases(session, header.releases.iter(), meter);
+                if header.renewal.closes {
+                    self.charge_close(session, meter);
+                }
+            }
+            LeaseOperation::Expire(sessions) => {
+                for (session, _) in sessions {
+                    self.charge_close(*session, meter);
+                }
+            }
+            LeaseOperation::SetValue(..) | LeaseOperation::Revoke(..) => {}
+        }
     }
 
     fn execute_operation(

@@ -13,6 +13,7 @@ use smalti_base::time::WallTime;
 use smalti_base::wire::bounded_list;
 
 use crate::contents::Probe;
+use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
 use crate::sessions::{Renewal, Session, SessionExpiry, SessionId};
@@ -27,6 +28,9 @@ pub(super) const RELEASES_MAX: usize = 16_384;
 
 /// The maximum number of a node's requests that wait for a key of one table.
 pub const WAITING_CLAIMS_MAX: usize = 65_536;
+
+/// The number of claims in a queue that a release searches in one step.
+const SEARCHED_CLAIMS_PER_STEP: usize = 512;
 
 /// Identifies a claim among those of one node.
 pub type ClaimId = u64;
@@ -209,6 +213,33 @@ impl LeaseTable {
         } else {
             backup.last_token.max(self.last_token)
         };
+    }
+
+    /// Charges the cost of releasing these claims of a session.
+    pub(super) fn charge_releases<'a>(
+        &self,
+        session: SessionId,
+        mut claims: impl Iterator<Item = &'a ClaimId>,
+        meter: &mut CostMeter<'_>,
+    ) {
+        while !meter.is_exceeded()
+            && let Some(claim) = claims.next()
+        {
+            let claim = self
+                .sessions
+                .get(&session)
+                .and_then(|it| it.claims.get(claim));
+            let queue = claim.and_then(|(key, _)| self.queues.get(key));
+            meter.charge_elements(1);
+            meter.charge_steps(queue.map_or(0, |it| it.len()) / SEARCHED_CLAIMS_PER_STEP);
+        }
+    }
+
+    /// Charges the cost of releasing all claims of a session.
+    pub(super) fn charge_close(&self, id: SessionId, meter: &mut CostMeter<'_>) {
+        if let Some(session) = self.sessions.get(&id) {
+            self.charge_releases(id, session.claims.keys(), meter);
+        }
     }
 
     pub(super) fn execute(

@@ -3,11 +3,14 @@
 use smalti_base::id::{Digest, PeerId};
 use smalti_base::time::Duration;
 use smalti_base::{Mutant, MutantTest, assert_noticed};
+use smalti_consensus::application::ApplyBudget;
+use smalti_consensus::config::Config;
 use smalti_consensus::ids::Generation;
 
 use super::client::REQUEST_BYTES_MAX;
 use super::*;
 use crate::codec::{Decoder, Encoder};
+use crate::cost::CostMeter;
 use crate::element::KeyType;
 use crate::history::ChangeCollector;
 use crate::sessions::SessionExpiry;
@@ -508,4 +511,46 @@ fn only_the_holder_replaces_the_value_of_a_key() {
     it.clients[0].release(0);
     it.run(0);
     assert!(!is_accepted(&mut it, 0) && is_accepted(&mut it, 1));
+}
+
+#[test]
+fn the_end_of_a_session_costs_its_claims_but_a_renewal_does_not() {
+    let update = |closes, requests| {
+        let renewal = crate::sessions::Renewal {
+            session: 1,
+            sequence: 1,
+            opens: Some((PeerId::from_bytes([1; 32]), 1_000)),
+            closes,
+        };
+        let header = table::Header {
+            renewal,
+            ..table::Header::default()
+        };
+        LeaseOperation::Update(table::Update { header, requests })
+    };
+    let requests = (0..10_000).map(|key: u32| LeaseRequest {
+        id: key.into(),
+        may_wait: true,
+        key: AnyKey::new(key),
+        value: AnyValue::new(()),
+    });
+    let mut table = Cluster::new(None).table;
+    let changes = &mut ChangeCollector::new(AnyChange::retained_size);
+    table.execute(
+        update(false, requests.collect()),
+        Moment::default().wall,
+        changes,
+    );
+    let exceeds = |operation: LeaseOperation| {
+        let mut budget = ApplyBudget::new(&Config::default());
+        let meter = &mut CostMeter::new(&mut budget, 0);
+        table
+            .charge(&crate::codec::encoded(&operation), meter)
+            .unwrap();
+        budget.is_exceeded()
+    };
+    assert!(!exceeds(update(false, Vec::new())));
+    assert!(exceeds(update(true, Vec::new())));
+    assert!(exceeds(LeaseOperation::Expire(vec![(1, 1)])));
+    assert!(!exceeds(LeaseOperation::Expire(vec![(2, 1)])));
 }

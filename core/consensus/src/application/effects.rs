@@ -157,6 +157,13 @@ impl EffectsState {
         }
     }
 
+    /// Returns the state machine's clock at an entry with this `time`, if a timer is due by then.
+    pub(crate) fn clock_if_due(&self, time: LogTime) -> Option<Duration> {
+        let delta = time.elapsed.saturating_sub(self.time.elapsed);
+        let elapsed = self.elapsed.saturating_add(delta);
+        (self.queue.get_min()?.0 <= elapsed).then(|| Duration::from_micros(elapsed))
+    }
+
     /// Returns the [`LogTime::elapsed`] at which the next timer is due.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let left = self.queue.get_min()?.0.saturating_sub(self.elapsed);

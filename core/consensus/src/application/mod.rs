@@ -4,12 +4,14 @@
 //! [`Outputs`], and uses an [`ApplyContext`] to read the time, set timers and emit events.
 //! [`Effects`] holds the replicated state behind that context.
 
+mod apply_budget;
 mod apply_context;
 mod effects;
 mod outputs;
 mod replicated_state;
 mod version_limit;
 
+pub use self::apply_budget::ApplyBudget;
 pub use self::apply_context::ApplyContext;
 pub use self::effects::{Effects, EventCheckpoint, emitted_events};
 pub(crate) use self::effects::{EffectsState, StoredEffects};

@@ -5,8 +5,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
+use smalti_base::time::Duration;
 use smalti_base::value::DecodeError;
 
+use super::apply_budget::ApplyBudget;
 use super::apply_context::ApplyContext;
 use super::outputs::OutputsBuilder;
 use crate::ids::{Index, Position, Version};
@@ -32,6 +34,20 @@ pub trait ReplicatedState: Any + Send {
 
     /// Handles a [timer](ApplyContext::set_timer). The default implementation does nothing.
     fn on_timer(&mut self, _context: ApplyContext, _id: u64) {}
+
+    /// Charges the estimated cost of applying `commands` to the current state. The member applies
+    /// their entry in a job if that exceeds the `budget`, so the estimate may stop at that point.
+    /// By default, commands are free.
+    fn charge_commands(
+        &self,
+        _commands: &mut dyn Iterator<Item = &[u8]>,
+        _budget: &mut ApplyBudget,
+    ) {
+    }
+
+    /// Like [`charge_commands`](Self::charge_commands), for the timers that are due at
+    /// [`elapsed`](ApplyContext::elapsed).
+    fn charge_timers(&self, _elapsed: Duration, _budget: &mut ApplyBudget) {}
 
     /// Returns a point-in-time view of the state, which is cheap to create and unaffected by later
     /// commands.

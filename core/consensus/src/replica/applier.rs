@@ -1,21 +1,24 @@
 //! Brings a replica up to date with the log, either in the turn that commits an entry or in a job.
 //!
 //! Lending the state to a job copies the sessions and the timers. The member avoids that cost for
-//! entries that are known to be cheap, and applies them itself.
+//! entries that are known to be cheap, and applies them itself. The state estimates the cost of
+//! each entry, and the entries of one turn share an [`ApplyBudget`].
 
 use std::sync::Arc;
 
+use smalti_base::mutant;
 use smalti_base::time::{Duration, Instant};
 
 use super::apply::{Applied, Replica};
 use super::conflict_state::ConflictState;
 use super::jobs::StateWork;
 use super::snapshot::DownloadedSnapshot;
+use crate::application::ApplyBudget;
 use crate::backup::RestoreStep;
 use crate::config::Config;
 use crate::context::{Context, JobPurpose};
 use crate::driver::Event;
-use crate::entries::{Difference, Entry, Payload, Rules};
+use crate::entries::{CommandKind, Difference, Entry, Payload, Rules};
 use crate::ids::{Index, LogTime};
 use crate::raft::{Log, Raft};
 use crate::storage::{Snapshot, StorageError};
@@ -167,6 +170,7 @@ impl Applier {
             .inline_bytes_max
             .saturating_mul(INLINE_BACKLOG_FACTOR);
         let is_inline = !ctx.config.blocking_apply && self.backlog <= inline_max;
+        let mut budget = ApplyBudget::new(&ctx.config);
         for next in self.replica.applied().index.next().0..=raft.commit().0 {
             let Some(entry) = raft.log().entry(Index(next)) else {
                 debug_assert!(false, "committed entry {next} is missing from the log");
@@ -185,6 +189,7 @@ impl Applier {
             if !is_cheap
                 || self.replica.is_snapshot_point(entry)
                 || self.replica.effects().is_full()
+                || self.exceeds_budget(&ctx.config, entry, &mut budget)
             {
                 self.needs_job = true;
                 break;
@@ -192,6 +197,28 @@ impl Applier {
             self.replica.apply(entry, report);
         }
         Ok(())
+    }
+
+    /// Charges the next `entry` to `budget`, and returns whether that exceeds the budget.
+    ///
+    /// Liveness: the member sends no heartbeats and no votes while it applies an entry itself.
+    fn exceeds_budget(&self, config: &Config, entry: &Entry, budget: &mut ApplyBudget) -> bool {
+        let state = self.replica.state();
+        let time = match &entry.payload {
+            Payload::Commands(batch) => {
+                if batch.commands.kind() == CommandKind::Application {
+                    state.charge_commands(&mut batch.commands.iter().flatten(), budget);
+                }
+                batch.time
+            }
+            Payload::Tick(time, _) => *time,
+            _ => return false,
+        };
+        let effects = self.replica.effects();
+        if let Some(elapsed) = effects.with_state(|it| it.clock_if_due(time)) {
+            state.charge_timers(elapsed, budget);
+        }
+        budget.is_exceeded() && !mutant!(config, CostlyEntryAppliedInline)
     }
 
     /// Records that entries were applied.

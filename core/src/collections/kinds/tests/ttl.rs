@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use smalti_collections::MapChange;
-use smalti_consensus::application::Effects;
+use smalti_consensus::application::{ApplyBudget, Effects};
+use smalti_consensus::config::Config;
 use smalti_consensus::ids::Term;
 use smalti_consensus::storage::ChunkReader;
 
@@ -167,4 +168,23 @@ fn snapshots_contain_the_deadlines() {
     assert_eq!(timed.keys(), [1, 2]);
     timed.advance(SECOND);
     assert_eq!(timed.keys(), [2]);
+}
+
+#[test]
+fn an_expiry_costs_only_the_keys_that_are_due() {
+    let mut timed = TimedMap::default();
+    let mut batch = crate::collections::kinds::Batch::<Tokens>::new();
+    for key in 0..100 {
+        batch.insert_with_ttl(key, 0, SECOND * key);
+    }
+    timed.map.apply(Index(1), &batch.operations);
+    let exceeds = |seconds| {
+        let mut config = Config::default();
+        config.inline_bytes_max = 0;
+        let mut budget = ApplyBudget::new(&config);
+        let machine = &timed.map.machine;
+        machine.charge_expiry(SECOND * seconds, &mut budget);
+        budget.is_exceeded()
+    };
+    assert!(!exceeds(2) && exceeds(20));
 }
