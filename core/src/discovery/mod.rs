@@ -55,7 +55,7 @@ pub(crate) use self::{links::Gossip, sessions::CatalogSync};
 
 pub use catalog_watch::CatalogWatch;
 pub use handle::Discovery;
-pub(crate) use isolation::warn_if_isolated;
+pub(crate) use isolation::await_first_peer;
 pub(crate) use peer_condition::PeerSource;
 pub use peer_condition::{MatchingPeers, PeerCondition};
 pub(crate) use predicate::{PeerPredicate, satisfies};

@@ -131,6 +131,9 @@ pub struct MetricsSnapshot {
     /// Whether the node is starting, and has yet to join groups that it stores or hosts. This is
     /// also set while the settings of a host are incompatible with a stored group.
     pub is_joining_groups: bool,
+    /// Whether the node has no group, and has not reached a bootstrap peer yet. This is set for at
+    /// most 45 s after the start, and not if the bootstrap list resolves to no other node.
+    pub awaits_first_peer: bool,
 }
 
 impl Metrics {
@@ -177,6 +180,7 @@ impl Metrics {
             slow_syncs: self.store.as_ref().map(Store::slow_syncs),
             disk: self.groups.disk_metrics(),
             streams: self.streams.metrics(),
+            awaits_first_peer: groups.groups.is_empty() && self.discovery.awaits_first_peer(),
             groups: groups
                 .groups
                 .into_iter()
@@ -200,9 +204,10 @@ impl MetricsSnapshot {
     ///
     /// A node that has not been ready yet waits until all groups that its application has opened
     /// can serve. It also waits for the groups that it only stores or
-    /// [hosts](crate::Network::host), unless they have had no leader for 10 s. Afterwards, only a
-    /// fault of this node makes it unready, such as a stalled disk or a stopped member. A lost
-    /// quorum does not, but [`GroupMetrics::unavailable`] still reports it.
+    /// [hosts](crate::Network::host), unless they have had no leader for 10 s. A node without groups
+    /// waits for its [first peer](Self::awaits_first_peer). Afterwards, only a fault of this node
+    /// makes it unready, such as a stalled disk or a stopped member. A lost quorum does not, but
+    /// [`GroupMetrics::unavailable`] still reports it.
     ///
     /// The text is the body of `/readyz`. It has one line for each group that keeps the node from
     /// being ready, with the [reason](crate::groups::Unavailable) and the remedy.
@@ -228,6 +233,10 @@ impl MetricsSnapshot {
         let mut lines: Vec<String> = blocking.filter_map(line).collect();
         if self.is_joining_groups {
             let line = "joining the groups that this node stores or hosts; wait, or see the log";
+            lines.push(line.to_owned());
+        }
+        if self.awaits_first_peer {
+            let line = "no bootstrap peer has answered yet; wait, or check the bootstrap list";
             lines.push(line.to_owned());
         }
         (!lines.is_empty()).then(|| lines.join("\n"))
