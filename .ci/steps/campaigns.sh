@@ -30,7 +30,7 @@ determinism() {
     for scenario in "${SCENARIOS[@]}"; do
         "$FAST/campaign" check-determinism "$scenario" --seeds 0..1
     done
-    for scenario in "${RAFT_SCENARIOS[@]}" api; do
+    for scenario in "${RAFT_SCENARIOS[@]}" api availability; do
         "$FAST/campaign" check-determinism "$scenario" --seeds 0..30
     done
     same_traces "$FAST" "in another process"
@@ -173,6 +173,7 @@ long_campaign() {
     "${run[@]}" raft-chaos --seeds "$(seed_range 1000)"
     "${run[@]}" raft-small --seeds "$(seed_range 5000)"
     "${run[@]}" api --seeds "$(seed_range 10000)"
+    "${run[@]}" availability --seeds "$(seed_range 3000)"
     for scenario in overlay-scale streams-crowd; do
         "${run[@]}" "$scenario" --seeds "$(seed_range 1)"
     done

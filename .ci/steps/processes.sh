@@ -60,7 +60,7 @@ disks() {
 }
 
 # Injects faults into real processes in network namespaces. There is time for only one or two runs,
-# so each commit uses a different seed.
+# so each commit uses a different seed. A restart and a scaling must delay no operation by over 1 s.
 nemesis() {
     local seed code=0
     seed=$(git rev-list --count HEAD 2>/dev/null) || seed=0
@@ -69,7 +69,8 @@ nemesis() {
         echo "nemesis is skipped: it requires root and network namespaces"
         return
     fi
-    return "$code"
+    ((code == 0)) || return "$code"
+    "$FAST/nemesis" --schedule availability --nodes 6
 }
 
 # Runs all features under faults, and fails if a resource keeps growing. To plot the samples, copy

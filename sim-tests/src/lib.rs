@@ -6,6 +6,8 @@
 #[cfg(feature = "all-scenarios")]
 pub mod api;
 #[cfg(feature = "all-scenarios")]
+pub mod availability;
+#[cfg(feature = "all-scenarios")]
 pub mod cluster;
 #[cfg(feature = "all-scenarios")]
 pub mod deployments;
@@ -38,6 +40,8 @@ use smalti_sim::campaign::{Excuse, Nodes, Options, Outcome, Scenario};
 pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &system::System,
+    #[cfg(feature = "all-scenarios")]
+    &availability::Availability,
     #[cfg(feature = "all-scenarios")]
     &api::ALL,
     #[cfg(feature = "all-scenarios")]

@@ -226,7 +226,7 @@ impl Detector {
                     probes.push(*peer);
                 }
             }
-            if state.gap >= threshold.min(THRESHOLD_MAX) {
+            if state.gap >= threshold.min(THRESHOLD_MAX) && !mutant!(self, PeersNeverSuspected) {
                 self.suspects.insert(*peer);
             }
         }

@@ -371,6 +371,7 @@ mutants! {
     EventDigestsNotExchanged: "members compare their events as soon as they connect",
     EventDigestLostInSnapshot: "a snapshot includes the digest of the events",
     SourceDigestIgnored: "a consumer verifies that a new source has the events that it received",
+    TornGapIsDamage: "a reader waits for the events that a replay writes into a torn file's gaps",
     ReadErrorIsDamage: "a read error that may be transient does not count as damage",
     SuspendedMemberVotes: "a member that may have forgotten a promise does not vote",
     DamagedDataDiscarded: "a suspended member retains its files until a leader repairs it",
@@ -496,6 +497,9 @@ mutants! {
     LossyConditionAccepted: "a condition never matches a value that its type decodes only in part",
     UndecodableMessageAppended: "a typed gateway appends only the messages that it can decode",
     StateFingerprintsIgnored: "members report a difference between their serialized states",
+    ShutdownAbortsCalls: "a node that shuts down finishes its running calls",
+    PeersNeverSuspected: "a silent peer is suspected long before its connection times out",
+    CommitAwaitsEveryMember: "a commit waits only for a majority of the voters",
     ReadyWithoutPeer: "a node without groups is unready while it waits for its first peer",
     EventOrderIgnored: "the order of a tuple, an array or a `Vec` in an event is compared",
 }

@@ -8,6 +8,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::FunctionId;
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_discovery::LocalChange;
 use smalti_messaging::functions::pool::Pool;
@@ -220,6 +221,9 @@ impl Functions {
             self.0.discovery.withdraw(offer(std::iter::empty()));
         }
         served.into_values().for_each(|it| it.server.slots.close());
+        if mutant!(ShutdownAbortsCalls) {
+            return;
+        }
         self.0.tasks.ended().await;
         self.close();
         self.0.connections.drain_calls().await;

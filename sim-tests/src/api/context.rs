@@ -288,11 +288,13 @@ impl Journal {
 
     /// Returns the periods in which a fault or the failover after it can delay or fail a call.
     pub(super) fn disturbances(&self) -> impl Iterator<Item = Period> {
+        self.faults.iter().filter_map(|it| self.disturbance(it))
+    }
+
+    pub(super) fn disturbance(&self, fault: &FaultRecord) -> Option<Period> {
         // The members must not depend on a guest.
-        let matters =
-            |fault: &&FaultRecord| !self.setup.is_guest(fault.node) || self.admitted.is_some();
-        let faults = self.faults.iter().filter(matters);
-        faults.map(|fault| fault.period.extended(self.creation_delay(fault) + FAILOVER))
+        let matters = !self.setup.is_guest(fault.node) || self.admitted.is_some();
+        matters.then(|| fault.period.extended(self.creation_delay(fault) + FAILOVER))
     }
 
     pub(super) fn restarts_bootstrap_peer(&self, fault: &FaultRecord) -> bool {

@@ -54,7 +54,7 @@ pub(super) const STREAM_FAULT: Excuse = Excuse {
 };
 
 pub(super) const UNDISCOVERED_CONSUMER: Excuse = Excuse {
-    name: "a consumer missed first messages after a fault or a restart, or on a saturated link",
+    name: "a consumer missed first messages after a fault, or on a saturated link",
     basis: "the idle timeout of 10 s, and the announce interval of up to 22.5 s",
     out_of: Some(SUBSCRIPTIONS),
     limit_ppm: 50_000,
@@ -150,7 +150,13 @@ impl Journal {
     }
 
     pub(super) fn excuse_failover(&self, period: Period) -> Option<Excuse> {
-        self.is_disturbed(period).then_some(FAILOVER)
+        let mut faults = self.faults.iter();
+        let is_cause = |fault| {
+            self.disturbance(fault)
+                .is_some_and(|it| it.overlaps(period))
+                && !self.is_dispensable(fault)
+        };
+        faults.any(is_cause).then_some(FAILOVER)
     }
 
     /// Returns the excuse for a group that was unavailable at some time in `period`.

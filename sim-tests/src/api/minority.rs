@@ -1,10 +1,14 @@
-//! The oracle for the fault of a single voter, which the other writers may see only as a delay.
+//! The oracles for a single voter that stops or fails. The other writers may see its fault only as
+//! a delay, and its shutdown not at all.
 
 use std::time::Duration;
 
+use super::actions::NodeAction;
 use super::context::FAILOVER;
-use super::journal::{CallRecord, CallResult, Declaration, HandleRole, Journal, Method, Period};
-use super::world::NodeSettings;
+use super::journal::{
+    CallRecord, CallResult, Declaration, FaultRecord, HandleRole, Journal, Method, Period,
+};
+use super::world::{NodeSettings, Subject};
 
 /// The time for an election after 2.5 s without a heartbeat, and for one split vote.
 const ELECTION: Duration = Duration::from_secs(6);
@@ -22,6 +26,31 @@ impl Method {
 }
 
 impl Journal {
+    /// Returns whether `fault` is the shutdown of a node that the others do not need, because a
+    /// majority of the voters and a bootstrap peer remain. Such a shutdown excuses nothing.
+    pub(super) fn is_dispensable(&self, fault: &FaultRecord) -> bool {
+        let setup = &self.setup;
+        let is_sole_peer = self.restarts_bootstrap_peer(fault) && setup.bootstrap_peers() < 3;
+        if fault.action != NodeAction::Shutdown || (is_sole_peer && !setup.uses_mdns()) {
+            return false;
+        }
+        let period = fault.period.extended(self.propagation());
+        let before = fault.period.from.minus(Duration::ZERO);
+        let (writers, mut remaining) = if setup.subject == Subject::Log {
+            let members = (0..setup.nodes.len()).filter(|it| !setup.is_log_client(*it));
+            (members.clone().collect(), members.collect())
+        } else {
+            let remaining = self.writer_nodes(before.until(period.until));
+            (self.writer_nodes(before.until(before)), remaining)
+        };
+        // A node that has restarted may not be ready yet.
+        let faults = self.faults.iter();
+        for other in faults.filter(|it| it.period.extended(FAILOVER).overlaps(period)) {
+            remaining.remove(&other.node);
+        }
+        remaining.len() >= 2 && writers.len() <= remaining.len() + 1
+    }
+
     /// Checks that the fault of another node only delays a command by an election. Returns whether
     /// there was such a fault.
     pub(super) fn check_masking(&self, call: &CallRecord) -> Result<bool, String> {

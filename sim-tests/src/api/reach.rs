@@ -15,27 +15,23 @@ pub(super) const DISCOVERY: Duration = Duration::from_secs(5);
 pub(super) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(22_500);
 
 impl Journal {
-    /// Returns whether a fault can have left the catalog of `process` outdated in `period`, or can
-    /// have made a peer unreachable.
-    ///
-    /// An orderly shutdown is a fault only for the nodes that lose their bootstrap peer.
-    pub(super) fn hides_peers(&self, process: ProcessIndex, period: Period) -> bool {
+    /// Returns whether a fault can have hidden one of the `peers` from `process` in `period`. The
+    /// fault of a third node cannot, unless it is their only bootstrap peer.
+    pub(super) fn hides_peers(
+        &self,
+        process: ProcessIndex,
+        peers: impl IntoIterator<Item = ProcessIndex>,
+        period: Period,
+    ) -> bool {
         let node = self.process(process).node;
+        let peers = Vec::from_iter(peers.into_iter().map(|it| self.process(it).node));
         self.faults.iter().any(|fault| {
             let is_of_bootstrap_peer = fault.node == 0 && node != 0 && !self.setup.uses_mdns();
+            let takes_part = fault.node == node || peers.contains(&fault.node);
             let effect = fault.period.extended(FAILOVER + ANNOUNCE_INTERVAL);
-            (fault.action != NodeAction::Shutdown || is_of_bootstrap_peer)
+            ((takes_part && fault.action != NodeAction::Shutdown) || is_of_bootstrap_peer)
                 && effect.overlaps(period)
         })
-    }
-
-    /// Returns whether `process` has started shortly before `at`, while another node was stopping
-    /// or starting. Its first sync can then have failed, or have found an empty catalog.
-    pub(super) fn has_started_during_restart(&self, process: ProcessIndex, at: Stamp) -> bool {
-        let process = self.process(process);
-        let around = process.started.minus(DISCOVERY).until(at);
-        let mut others = self.faults.iter().filter(|it| it.node != process.node);
-        at < process.started.plus(DISCOVERY) && others.any(|it| it.period.overlaps(around))
     }
 
     /// Returns whether `process` is a restarted bootstrap peer, which the other nodes may not have

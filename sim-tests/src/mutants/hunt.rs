@@ -74,7 +74,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::SnapshotOmitsTimers
         | Mutant::FencingTokenReused
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
-        Mutant::ReadyWithoutPeer => Some(AVAILABILITY),
+        Mutant::ShutdownAbortsCalls
+        | Mutant::PeersNeverSuspected
+        | Mutant::CommitAwaitsEveryMember
+        | Mutant::ReadyWithoutPeer => Some(AVAILABILITY),
         Mutant::RunsComparedByNumberOnly
         | Mutant::InheritedChangeAbandoned
         | Mutant::CommitBeyondAppend
@@ -239,6 +242,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::EventDigestsIgnored
         | Mutant::EventDigestsNotExchanged
         | Mutant::SourceDigestIgnored
+        | Mutant::TornGapIsDamage
         | Mutant::ReadErrorIsDamage
         | Mutant::StaleRetryAccepted
         | Mutant::TimestampFreezes

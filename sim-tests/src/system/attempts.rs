@@ -1,6 +1,7 @@
 //! The checks that apply to the operations of all workloads.
 //!
 //! - An operation fails only if a fault explains the failure.
+//! - A short operation takes over 1 s only if a fault explains the pause.
 //! - An operation ends within its documented timeout. One that has no timeout ends within
 //!   [`LIVENESS_LIMIT`] of the last fault.
 //! - Each kind of operation succeeds after the faults, both on a member and on a client.
@@ -13,7 +14,7 @@ use std::time::Duration;
 use smalti_sim::{AppResult, Control, NodeIndex, Phase, Replica, Workload, phase, reached, sleep};
 
 use super::contract::{Dependency, Mishap};
-use super::excuses::{NO_MAJORITY, count_operation};
+use super::excuses::count_operation;
 use super::run::{LIVENESS_LIMIT, POLL_INTERVAL, SystemRun, host_index, is_server, is_terminated};
 use super::{SECOND, lasting};
 
@@ -39,6 +40,8 @@ pub(super) struct OperationKind {
     limit: TimeLimit,
     /// Whether the workload repeats the operation until the final phase.
     is_recurring: bool,
+    /// Whether the operation is small, and waits for no other operation of the application.
+    is_short: bool,
 }
 
 impl OperationKind {
@@ -47,6 +50,7 @@ impl OperationKind {
             name,
             limit,
             is_recurring: true,
+            is_short: false,
         }
     }
 
@@ -70,6 +74,12 @@ impl OperationKind {
     /// Returns the kind of an operation that has no timeout.
     pub(super) const fn waiting(name: &'static str) -> Self {
         Self::new(name, TimeLimit::None)
+    }
+
+    /// Marks an operation that takes over 1 s only because of a fault.
+    pub(super) const fn short(mut self) -> Self {
+        self.is_short = true;
+        self
     }
 
     /// Marks an operation that may not occur between the faults and the final phase, so that its
@@ -221,7 +231,6 @@ impl<'a> Actor<'a> {
             actor: self,
             id,
             pending,
-            longest_command: None,
         }
     }
 
@@ -295,7 +304,9 @@ impl<'a> Actor<'a> {
     /// # Panics
     /// Panics if no fault explains the outcome.
     pub(super) fn excuse(self, dependency: Dependency, began: Duration, outcome: impl Display) {
-        self.require_excuse(self.mishap(dependency, began), outcome);
+        if !is_terminated(self.replica) {
+            self.require_excuse(self.mishap(dependency, began), outcome);
+        }
     }
 
     fn mishap(self, dependency: Dependency, began: Duration) -> Mishap {
@@ -308,14 +319,17 @@ impl<'a> Actor<'a> {
         }
     }
 
+    /// Returns whether the process has been in service since `began`. An application receives no
+    /// requests before it is ready, and a shutdown ends the operations of its own node.
+    fn is_serving_since(self, began: Duration) -> bool {
+        let host = host_index(self.replica.name());
+        !is_terminated(self.replica) && !self.run.contract().was_starting(host, began)
+    }
+
     fn require_excuse(self, mishap: Mishap, outcome: impl Display) {
         let host = self.replica.name();
         let began = mishap.began;
-        let excuse = if is_terminated(self.replica) {
-            Some(NO_MAJORITY)
-        } else {
-            self.run.contract().excuse(mishap)
-        };
+        let excuse = self.run.contract().excuse(mishap);
         assert!(
             excuse.is_some(),
             "no fault explains this outcome on {host}, between {began:.1?} and {:.1?}: {outcome}",
@@ -330,16 +344,9 @@ pub(super) struct Attempt<'a> {
     actor: Actor<'a>,
     id: u64,
     pending: PendingAttempt,
-    longest_command: Option<Duration>,
 }
 
 impl Attempt<'_> {
-    /// Records that competing writes have divided the operation into several commands, none of
-    /// which has had more time than `longest`.
-    pub(super) const fn record_retries(&mut self, longest: Duration) {
-        self.longest_command = Some(longest);
-    }
-
     /// Checks the results of the operation, which has one for each item of a batch.
     pub(super) fn end<T, E: Display>(
         self,
@@ -349,20 +356,29 @@ impl Attempt<'_> {
         let run = self.actor.run;
         let PendingAttempt { kind, began, .. } = self.pending;
         let took = run.elapsed() - began;
-        let longest = self.longest_command;
-        tracing::debug!(operation = kind.name, ?took, ?longest, "operation ends");
+        tracing::debug!(operation = kind.name, ?took, "operation ends");
         run.attempts.pending.borrow()[&self.id].check_duration(run);
         let dependency = match kind.limit {
             TimeLimit::Call(_) => Dependency::Connection,
             _ => Dependency::Group,
         };
-        let expired_timeout = self.pending.expired_timeout(run);
         let mishap = Mishap {
-            expired_timeout: expired_timeout.map(|timeout| longest.unwrap_or(timeout)),
+            expired_timeout: self.pending.expired_timeout(run),
             ..self.actor.mishap(dependency, began)
         };
+        let is_serving = self.actor.is_serving_since(began);
         for result in results {
             match result {
+                _ if !is_serving => {}
+                Ok(_) if kind.is_short && took > run.contract().pause_max() => {
+                    let excuse = run.contract().excuse_pause(began);
+                    assert!(
+                        excuse.is_some(),
+                        "no fault explains that an operation took {took:.2?}: {:.1?}",
+                        self.pending
+                    );
+                    count_operation(excuse);
+                }
                 Err(error) if !is_refusal(error) => {
                     let outcome = format_args!("the {} has failed: {error}", kind.name);
                     self.actor.require_excuse(mishap, outcome);

@@ -214,8 +214,10 @@ impl DynamicGroups {
     pub(super) fn serves_all(&self, host: NodeIndex) -> bool {
         let may_fail = |name: &str| self.stage(name).is_some_and(|it| it != Stage::Established);
         let is_intact = |report: &Report| report.iter().all(|it| it.1.is_none() || may_fail(it.0));
-        let is_missing =
-            |it: &Rc<DynamicGroup>| it.is(Stage::Established) && !self.serves(host, &it.name);
+        let is_missing = |it: &Rc<DynamicGroup>| {
+            let is_replica = it.prefix == TENANTS || it.replicas.borrow().contains(&host);
+            it.is(Stage::Established) && is_replica && !self.serves(host, &it.name)
+        };
         self.reports.borrow().get(&host).is_some_and(is_intact)
             && !self.groups.borrow().iter().any(is_missing)
     }
@@ -238,8 +240,13 @@ impl DynamicGroups {
         for group in &*self.groups.borrow() {
             // A new server does not join a group that it neither opens nor hosts.
             let may_lack_replicas = || {
-                let has_other_hosts = !hosts().eq(group.replicas.borrow().iter().copied());
-                group.prefix == SEGMENTS && (contract.lacks_copy() || has_other_hosts)
+                let replicas = group.replicas.borrow();
+                let is_removed = |replica: &NodeIndex| hosts().all(|host| host != *replica);
+                let has_new_hosts = hosts().any(|host| !replicas.contains(&host));
+                group.prefix == SEGMENTS
+                    && (contract.lacks_copy()
+                        || replicas.iter().any(is_removed)
+                        || (has_new_hosts && contract.has_several_failures_or_a_fault()))
             };
             let is_everywhere = || hosts().all(|host| self.serves(host, &group.name));
             match group.stage.get() {

@@ -82,13 +82,6 @@ pub(super) const UNAUDITED_FILES: Excuse = Excuse {
     limit_ppm: 40_000,
 };
 
-pub(super) const STALE_DNS: Excuse = Excuse {
-    name: "new servers had a stale DNS answer",
-    basis: "open defect: A node without groups is ready before it has found a peer",
-    out_of: Some(OPERATIONS),
-    limit_ppm: 200,
-};
-
 pub(super) const ALL: &[Excuse] = &[
     NO_MAJORITY,
     RECENT_FAULT,
@@ -100,7 +93,6 @@ pub(super) const ALL: &[Excuse] = &[
     FEW_COPIES,
     NO_BOOTSTRAP_PEER,
     UNAUDITED_FILES,
-    STALE_DNS,
 ];
 
 /// Counts an operation, and the excuse that its outcome has needed.
@@ -108,24 +100,5 @@ pub(super) fn count_operation(excuse: Option<Excuse>) {
     reached(OPERATIONS);
     if let Some(excuse) = excuse {
         reached(excuse.name);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_cited_defects_are_open() {
-        let limits = include_str!("../../../docs/src/limits.md");
-        let (_, open) = limits.split_once("## Open defects").unwrap();
-        let defects = ALL
-            .iter()
-            .filter_map(|it| it.basis.strip_prefix("open defect: "));
-        let defects = Vec::from_iter(defects);
-        assert!(!defects.is_empty());
-        for defect in defects {
-            assert!(open.contains(&format!("- **{defect}")), "{defect}");
-        }
     }
 }

@@ -51,6 +51,7 @@ use self::operations::DeploymentOperations;
 use self::paths::PathFaults;
 use self::run::{SystemRun, server_index};
 use self::setup::SystemSetup;
+pub(crate) use self::setup::pick;
 use self::workloads::{Feature, intrusion, space};
 use crate::values::seed_hash_order;
 use crate::{Excuse, Nodes, Options, Outcome, Scenario};

@@ -19,7 +19,6 @@ use tokio::task::coop::unconstrained;
 use super::attempts::AttemptLedger;
 use super::contract::{Contract, Epoch, Probed};
 use super::dynamic::DynamicGroups;
-use super::excuses::{NO_MAJORITY, count_operation};
 use super::operations::{OperatorCommand, resolve_stranded_reader};
 use super::paths::LossyPath;
 use super::setup::SystemSetup;
@@ -118,10 +117,11 @@ impl Drop for ProcessGuard {
 impl SystemRun {
     pub(super) fn new(setup: SystemSetup) -> Self {
         Self(Rc::new(SharedRun {
-            contract: RefCell::new(
-                Contract::new(setup.is_durable(), setup.has_zones, setup.disk_slowdown)
-                    .with_shared_dns_cache(setup.shares_dns_cache),
-            ),
+            contract: RefCell::new(Contract::new(
+                setup.is_durable(),
+                setup.has_zones,
+                setup.disk_slowdown,
+            )),
             dynamic: DynamicGroups::default(),
             attempts: AttemptLedger::default(),
             lossy_paths: RefCell::default(),
@@ -252,8 +252,7 @@ impl SystemRun {
         }
     }
 
-    /// Records once a second which groups can serve on `replica`, and whether it has a peer, as a
-    /// monitoring system would.
+    /// Records once a second which groups can serve on `replica`, as a monitoring system would.
     pub(super) async fn scrape_metrics(&self, network: &Network, replica: &Replica) -> Infallible {
         loop {
             sleep(SECOND).await;
@@ -264,9 +263,6 @@ impl SystemRun {
                 self.dynamic.report(host, &metrics.groups);
                 let is_waiting = self.dynamic.awaits_uncovered_group(&metrics.groups);
                 self.contract().set_awaits_uncovered_group(host, is_waiting);
-                if metrics.peers > 0 {
-                    self.contract().record_peer(host);
-                }
             } else if replica.name() == super::READER {
                 resolve_stranded_reader(self, network);
             }
@@ -372,7 +368,6 @@ impl SystemRun {
 pub(super) async fn serve(replica: &Replica, process: impl Future<Output = Failure>) -> AppResult {
     let Err(error) = process.await;
     if is_terminated(replica) {
-        count_operation(Some(NO_MAJORITY));
         Ok(())
     } else {
         Err(error)

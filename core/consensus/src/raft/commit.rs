@@ -55,6 +55,10 @@ impl Raft {
         if mutant!(self.config, LearnerCounted) {
             return reached_by_any_members(leading, configuration, own);
         }
+        if mutant!(self.config, CommitAwaitsEveryMember) {
+            let matched = leading.progress.values().map(|it| it.matched);
+            return matched.fold(own, Index::min);
+        }
         Index(configuration.reached_by_quorum(|voter| {
             if *voter == self.me {
                 return own.0;

@@ -37,7 +37,7 @@ impl ObservedPair<'_> {
         let is_applicable = self.arrivals.contains_key(&0)
             && self.consumer.period.from.max(started).plus(DISCOVERY) <= self.producer.period.from
             && journal.is_light(first.period.until)
-            && !journal.hides_peers(self.producer.process, first.period)
+            && !journal.hides_peers(self.producer.process, [self.consumer.process], first.period)
             && !journal.is_disturbed(first.period);
         let limit = DELAY_MAX + FIRST_SEND_ROUND_TRIPS * journal.setup.longest_round_trip();
         if is_applicable && first.period.length() > limit {

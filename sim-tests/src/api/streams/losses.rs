@@ -300,10 +300,8 @@ impl ObservedPair<'_> {
         let waiting = self.producer.period.from.until(queued);
         let journal = self.journal;
         let process = self.producer.process;
-        if journal.is_saturated(queued)
-            || journal.hides_peers(process, waiting)
-            || journal.has_started_during_restart(process, queued)
-        {
+        let consumer = [self.consumer.process];
+        if journal.is_saturated(queued) || journal.hides_peers(process, consumer, waiting) {
             return Ok(Some(UNDISCOVERED_CONSUMER));
         }
         // The consumer may also have subscribed and then have lost the messages.

@@ -138,6 +138,7 @@ impl HistoryChecker {
             | Event::Received(_)
             | Event::Application(_)
             | Event::Completed(..)
+            | Event::Served(_)
             | Event::Processed(_) => {}
         }
     }

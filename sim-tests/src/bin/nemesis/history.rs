@@ -57,6 +57,8 @@ pub(crate) enum Event {
     Processed(crate::orders::ProcessedOrder),
     /// An operation of the schedule `soak` has succeeded after this time.
     Completed(crate::soak::client::Feature, Duration),
+    /// An operation of the schedule `availability` has succeeded after this time.
+    Served(Duration),
     /// The client has failed with this error.
     Failed(String),
     /// The client is about to be instructed to start the strong read with this number.

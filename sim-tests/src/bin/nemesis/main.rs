@@ -3,6 +3,7 @@
 //!
 //! See `cargo run --release -p smalti-sim-tests --bin nemesis -- --help` for usage.
 
+mod availability;
 mod checker;
 mod cluster;
 mod disks;
@@ -42,6 +43,9 @@ SMALTI_LOG sets the log filter, for example `smalti_core=debug`.
 The schedules kill-all, versions, orders and disks have their own workloads and checks, and always
 use durable storage. These and the upgrade schedules run on loopback, without network namespaces.
 
+The schedule availability also has its own workload and uses durable storage, in network namespaces.
+It fails if an operation fails or takes over 1 s.
+
 The schedule soak runs all features together in network namespaces, and samples the resources of
 each process. It fails if a resource of a node that is never restarted keeps growing.
 
@@ -65,7 +69,8 @@ struct Cli {
 
 #[derive(Args)]
 struct Options {
-    /// The fault schedule; may be repeated [default: all except orders, disks and soak]
+    /// The fault schedule; may be repeated [default: all except availability, orders, disks and
+    /// soak]
     #[arg(long, value_enum, value_name = "NAME")]
     schedule: Vec<Schedule>,
     /// The storage of the map; may be repeated [default: both]

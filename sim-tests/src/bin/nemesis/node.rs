@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::history::{Event, ranges};
 use crate::settings::Settings;
-use crate::{NodeOptions, Result, disks, kill_all, orders, soak, versions};
+use crate::{NodeOptions, Result, availability, disks, kill_all, orders, soak, versions};
 
 /// The interval between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -49,6 +49,8 @@ pub(crate) enum Workload {
     Soak,
     OldVersion,
     NewVersion,
+    AvailabilityServer,
+    AvailabilityClient,
 }
 
 /// Runs the node until SIGTERM.
@@ -92,6 +94,12 @@ pub(crate) fn run(options: &NodeOptions) -> Result<()> {
                 Workload::Stores => disks::client::run(&network, options, requests).await,
                 Workload::Orders => orders::client(&network, first, requests).await,
                 Workload::Soak => soak::client::run(&network, options, requests).await,
+                Workload::AvailabilityServer => {
+                    availability::server(&network, first, requests).await
+                }
+                Workload::AvailabilityClient => {
+                    availability::client(&network, first, requests).await
+                }
                 Workload::OldVersion => versions::client::<Old>(&network, first, requests).await,
                 Workload::NewVersion => versions::client::<New>(&network, first, requests).await,
             }

@@ -141,7 +141,11 @@ fn selected(options: &Options, seed: u64) -> Vec<(Schedule, Storage)> {
     let schedules = schedules.filter(|it| has_other || !it.needs_other());
     let is_named = !options.schedule.is_empty();
     let schedules = schedules.filter(|it| {
-        is_named || !matches!(it, Schedule::Orders | Schedule::Disks | Schedule::Soak)
+        is_named
+            || !matches!(
+                it,
+                Schedule::Availability | Schedule::Orders | Schedule::Disks | Schedule::Soak
+            )
     });
     let storages = some_or_all(&options.storage);
     let pairs = schedules.flat_map(|schedule| {

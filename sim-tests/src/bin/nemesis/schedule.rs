@@ -8,7 +8,9 @@ use smalti_sim::rng::{below, between};
 
 use crate::checker::{CheckReport, check};
 use crate::cluster::{ProcessCluster, RESUME_TIMEOUT, StartParameters};
-use crate::{Failure, Options, disks, kill_all, orders, settings, soak, upgrade, versions};
+use crate::{
+    Failure, Options, availability, disks, kill_all, orders, settings, soak, upgrade, versions,
+};
 
 /// How long new faults are injected. The last fault may end later.
 const FAULT_PHASE: Duration = Duration::from_secs(20);
@@ -56,6 +58,9 @@ pub(crate) enum Schedule {
     KillAll,
     /// Upgrade, roll back and upgrade again an application whose types change, one node at a time
     Versions,
+    /// Restart and scale the servers while they and a client write, read, call and hold leases;
+    /// requires at least 4 nodes
+    Availability,
     /// Process keyed orders in a consumer group during a rolling update, a kill and an outage of
     /// the database; takes two minutes
     Orders,
@@ -77,13 +82,19 @@ impl Schedule {
     pub(crate) const fn has_own_workload(self) -> bool {
         matches!(
             self,
-            Self::KillAll | Self::Versions | Self::Orders | Self::Disks | Self::Soak
+            Self::KillAll
+                | Self::Versions
+                | Self::Availability
+                | Self::Orders
+                | Self::Disks
+                | Self::Soak
         )
     }
 
     /// Returns whether the schedule runs on loopback, and therefore does not require root.
     pub(crate) const fn runs_on_loopback(self) -> bool {
-        (self.has_own_workload() && !matches!(self, Self::Soak)) || self.needs_other()
+        (self.has_own_workload() && !matches!(self, Self::Availability | Self::Soak))
+            || self.needs_other()
     }
 
     /// Runs the schedule and checks the result.
@@ -96,6 +107,7 @@ impl Schedule {
         match self {
             Self::KillAll => kill_all::run(cluster, options.rounds),
             Self::Versions => versions::run(cluster),
+            Self::Availability => availability::run(cluster),
             Self::Orders => orders::run(cluster),
             Self::Disks => disks::run(cluster, rng),
             Self::Soak => soak::run(cluster, rng, options),

@@ -6,7 +6,8 @@
 //! `guarantees.md` and from the table of tolerated failures in `deployment.md`:
 //!
 //! - A server is *healthy* if it is ready and reports no group as unavailable.
-//! - A server has *failed* from the start of a fault until it is healthy after that fault.
+//! - A server has *failed* from the start of a fault until it is healthy after that fault. After a
+//!   graceful restart, it has failed until it is ready, and excuses nothing by itself.
 //! - A server has *lost its copy* if its disk is lost, or if its process ends and the groups are in
 //!   memory. It has a copy again once it is healthy.
 //! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
@@ -19,8 +20,6 @@
 //! - Bulk traffic extends only the deadlines of its group, by the time that its transfer takes.
 //! - A server that shuts down may keep voting, but it refuses calls and ends its streams first.
 //!   Calls and streams between servers therefore also require two servers that are not stopping.
-//! - Calls and streams also pause if all servers were replaced within the TTL of a shared DNS
-//!   cache, until two of them have found a peer.
 //! - A server that shuts down has failed, and has lost an in-memory copy, as soon as a fault
 //!   affects any server during that shutdown. An in-memory server also has if it begins to shut
 //!   down while another server lacks its copy.
@@ -47,12 +46,10 @@ const RETIREMENT: Duration = Duration::from_secs(10);
 /// The time for which all servers must be healthy before new writes are protected again. Within
 /// this time, generations that were created during the faults meet and merge.
 const SETTLING: Duration = Duration::from_secs(10);
-/// The longest time without an acknowledged write while the failures are tolerated, and the time
-/// for which a fault can affect operations after its end. It equals the default TTL of a lease and
-/// the idle timeout of a connection.
+/// The longest time without an acknowledged write after a tolerated fault, and the time for which
+/// a fault can affect operations after its end. It equals the default TTL of a lease and the idle
+/// timeout of a connection.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
-/// The time for which a deployment caches a DNS answer.
-const DNS_TTL: Duration = Duration::from_secs(30);
 
 const FAILURE_TOLERATED: &str = "writes had to succeed although a server had failed";
 const ZONE_TOLERATED: &str = "only the zones made the failures tolerable";
@@ -82,10 +79,10 @@ struct Server {
     has_joined: bool,
     is_ready: bool,
     is_running: bool,
-    /// The start of the process, unless that process belongs to the initial deployment.
-    replaced_at: Option<Duration>,
-    /// Whether the process has ever reported a peer.
-    has_found_peer: bool,
+    /// The time at which the process first became ready.
+    ready_at: Option<Duration>,
+    /// Whether the server has failed only because of a shutdown that no fault has disturbed.
+    is_restarting: bool,
     /// Whether the process is unready only because its startup waits for a group that the contract
     /// does not cover.
     awaits_uncovered_group: bool,
@@ -132,7 +129,6 @@ impl Server {
 pub(super) struct Contract {
     is_durable: bool,
     has_zones: bool,
-    shares_dns_cache: bool,
     /// The slowdown of a healthy disk.
     disk_slowdown: u32,
     now: Duration,
@@ -154,8 +150,6 @@ pub(super) struct Contract {
     disturbed_at: Option<Duration>,
     /// The latest time of any fault that affected any host, apart from a graceful restart.
     faulted_at: Option<Duration>,
-    /// The latest time at which a server was starting or stopping, after the deployment's start.
-    restarted_at: Option<Duration>,
     /// The latest time at which a fault affected a host that is not a server.
     outsider_faulted_at: Duration,
     /// The hosts whose CPU is slow, including the reader.
@@ -197,8 +191,6 @@ pub(super) struct Contract {
     exchanges: BTreeSet<&'static str>,
     /// The latest time at which fewer than two servers could exchange traffic.
     lacked_partner_at: Duration,
-    /// The latest time at which a stale DNS answer may have kept the servers from meeting.
-    stranded_at: Duration,
     progress_counted_at: Duration,
 }
 
@@ -210,11 +202,6 @@ impl Contract {
             disk_slowdown,
             ..Self::default()
         }
-    }
-
-    pub(super) const fn with_shared_dns_cache(mut self, is_shared: bool) -> Self {
-        self.shares_dns_cache = is_shared;
-        self
     }
 
     /// Returns the current epoch, or `None` while acknowledged writes may be lost. A write is
@@ -269,6 +256,13 @@ impl Contract {
         let is_leaving = |server: &Server| server.is_stopping && !self.is_durable;
         let mut servers = self.servers.values();
         servers.any(|server| server.has_lost_copy || server.is_damaged || is_leaving(server))
+    }
+
+    /// Returns whether a server has a fault, or more than one server is stopping or restarting.
+    pub(super) fn has_several_failures_or_a_fault(&self) -> bool {
+        let is_down = |it: &&Server| it.has_failed() || it.is_stopping;
+        let mut down = self.servers.values().filter(is_down);
+        down.clone().count() > 1 || down.any(|it| it.has_failed() && !it.is_restarting)
     }
 
     /// Returns whether `host` has lost its copy or has damaged files.
@@ -441,26 +435,15 @@ impl Contract {
     }
 
     pub(super) fn record_start(&mut self, host: NodeIndex) {
-        let is_replacement = self.servers.values().any(|server| server.has_joined);
-        if is_replacement {
-            self.restarted_at = Some(self.now);
-        }
         let server = self.servers.entry(host).or_default();
         server.is_running = true;
-        server.replaced_at = is_replacement.then_some(self.now);
-        server.has_found_peer = false;
+        server.ready_at = None;
         server.awaits_uncovered_group = false;
     }
 
     pub(super) fn set_awaits_uncovered_group(&mut self, host: NodeIndex, is_waiting: bool) {
         if let Some(server) = self.servers.get_mut(&host) {
             server.awaits_uncovered_group = is_waiting;
-        }
-    }
-
-    pub(super) fn record_peer(&mut self, host: NodeIndex) {
-        if let Some(server) = self.servers.get_mut(&host) {
-            server.has_found_peer = true;
         }
     }
 
@@ -480,7 +463,6 @@ impl Contract {
         if self.is_abandoned(host) {
             return;
         }
-        self.restarted_at = Some(self.now);
         // A shutdown takes at most 15 s, and a fault in that time can prevent a transfer.
         let is_disturbed = self
             .disturbed_at
@@ -490,9 +472,11 @@ impl Contract {
         server.is_stopping = false;
         server.is_ready = false;
         server.is_paused = false;
+        server.stopped_cleanly = has_shut_down && !is_disturbed;
+        server.is_restarting =
+            server.stopped_cleanly && (server.is_restarting || !server.has_failed());
         server.failed_until = Some(self.now);
         server.has_lost_copy |= !self.is_durable;
-        server.stopped_cleanly = has_shut_down && !is_disturbed;
         if !has_shut_down {
             self.record_disturbance();
         }
@@ -501,6 +485,9 @@ impl Contract {
     /// Records that a server is impaired or partitioned, or has just crashed.
     fn record_disturbance(&mut self) {
         self.disturbed_at = Some(self.now);
+        for server in self.servers.values_mut() {
+            server.is_restarting = false;
+        }
         // A stopping server may already have left some groups or stopped voting in them, and the
         // fault can delay its exit until the shutdown times out.
         for server in self.servers.values_mut().filter(|it| it.is_stopping) {
@@ -554,19 +541,7 @@ impl Contract {
         if self.servers.values().filter(is_working).count() < 2 {
             self.lacked_partner_at = now;
         }
-        if self.may_be_stranded() {
-            self.stranded_at = now;
-        }
         self.check_progress()
-    }
-
-    /// Returns whether the servers have not met, and the cached DNS answer may list none of them.
-    fn may_be_stranded(&self) -> bool {
-        let running = || self.servers.values().filter(|it| it.is_running);
-        let is_new = |it: &Server| it.replaced_at.is_some_and(|at| self.now < at + DNS_TTL);
-        self.shares_dns_cache
-            && running().all(is_new)
-            && running().filter(|it| it.has_found_peer).count() < 2
     }
 
     fn record_ongoing_faults(&mut self) {
@@ -582,9 +557,6 @@ impl Contract {
         }
         if !self.partitions.is_empty() || !self.slow_hosts.is_empty() {
             self.faulted_at = now;
-        }
-        if self.servers.values().any(|server| server.is_stopping) {
-            self.restarted_at = now;
         }
         for host in self.lossy_paths.iter().flatten() {
             self.lossy_at.insert(*host, self.now);
@@ -619,8 +591,12 @@ impl Contract {
             server.is_ready = probed.is_ready;
             server.has_joined |= probed.is_healthy;
             server.retired_at = None;
-            if probed.is_healthy && server.failed_until.is_some_and(|until| until <= now) {
+            server.ready_at = server.ready_at.or(probed.is_ready.then_some(now));
+            // An orchestrator stops the next server as soon as this one is ready.
+            let is_back = probed.is_healthy || (probed.is_ready && server.is_restarting);
+            if is_back && server.failed_until.is_some_and(|until| until <= now) {
                 server.failed_until = None;
+                server.is_restarting = false;
                 server.has_lost_copy = false;
             }
         }
@@ -907,20 +883,20 @@ mod tests {
 
     #[test]
     fn only_the_failure_of_a_majority_excuses_an_outage() {
-        for (crashed, is_excused) in [(0, false), (1, false), (2, true)] {
+        for (crashed, limit, is_excused) in [(0, 6, false), (1, 10, false), (2, 10, true)] {
             let mut servers = Servers::new(3, true);
             servers.contract.require_progress("map");
             for host in 0..crashed {
                 servers.crash(host);
             }
-            servers.wait(10).unwrap();
+            servers.wait(limit).unwrap();
             assert_eq!(servers.wait(1).is_ok(), is_excused, "{crashed} crashed");
         }
     }
 
     #[test]
     fn bulk_traffic_extends_only_the_deadline_of_its_group() {
-        for (group, limit) in [("files", 15), ("locks", 10)] {
+        for (group, limit) in [("files", 11), ("locks", 6)] {
             let mut servers = Servers::new(3, true);
             servers.contract.permit_backlog("files", 5 * SECOND);
             servers.contract.require_progress(group);
@@ -1025,23 +1001,21 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_dns_cache_excuses_only_new_servers_that_have_found_no_peer() {
-        // Whether the cache is shared, the replaced servers, those that find a peer, and the
-        // seconds after which an exchange is overdue.
-        let cases = [
-            (true, 3, 0, 39),
-            (true, 3, 2, 10),
-            (true, 2, 0, 10),
-            (false, 3, 0, 10),
-        ];
-        for case @ (is_shared, replaced, found, limit) in cases {
-            let mut servers = Servers::new(3, true);
-            servers.contract.shares_dns_cache = is_shared;
-            (0..replaced).for_each(|host| servers.start(host));
-            (0..found).for_each(|host| servers.contract.record_peer(NodeIndex(host)));
-            servers.contract.require_exchange("call");
-            assert!(servers.wait(limit).is_ok(), "{case:?}");
-            assert!(servers.wait(1).is_err(), "{case:?}");
+    fn a_rolling_restart_excuses_no_failure_and_no_pause() {
+        for is_durable in [false, true] {
+            let mut servers = Servers::new(3, is_durable);
+            for host in 0..3 {
+                servers.contract.record_shutdown(NodeIndex(host));
+                servers.contract.record_exit(NodeIndex(host), true);
+                servers.probes[host as usize].is_ready = false;
+                servers.wait(1).unwrap();
+                for other in 0..3 {
+                    assert_eq!(servers.excuse(other, Dependency::Group), None);
+                }
+                assert_eq!(servers.contract.excuse_pause(servers.now), None);
+                servers.start(host);
+                servers.wait(1).unwrap();
+            }
         }
     }
 
@@ -1126,9 +1100,9 @@ mod tests {
             servers.probes[0].is_ready = false;
             let contract = &mut servers.contract;
             contract.set_awaits_uncovered_group(host, is_waiting);
-            servers.wait(10).unwrap();
+            servers.wait(6).unwrap();
             servers.contract.record_progress("work", host);
-            assert_eq!(servers.wait(10).is_ok(), is_progress, "{case:?}");
+            assert_eq!(servers.wait(6).is_ok(), is_progress, "{case:?}");
             assert!(servers.wait(1).is_err(), "{case:?}");
         }
     }

@@ -7,18 +7,23 @@ use smalti_sim::NodeIndex;
 use super::{Contract, OUTAGE_MAX};
 use crate::Excuse;
 use crate::system::SECOND;
-use crate::system::excuses::{
-    LOSSY_GATEWAY, NO_MAJORITY, RECENT_FAULT, SLOWNESS, STALE_DNS, count_operation,
-};
+use crate::system::excuses::{LOSSY_GATEWAY, NO_MAJORITY, RECENT_FAULT, SLOWNESS, count_operation};
 
 /// The longest outage with a lossy or slow network or with slow disks, which can make elections
 /// fail repeatedly. It equals the default command timeout.
 const DEGRADED_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
+/// The longest duration of an operation without a fault, even during a rolling update.
+const PAUSE_MAX: Duration = SECOND;
+/// The longest round trip for which [`PAUSE_MAX`] holds. The limit grows with longer ones.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(30);
+/// The longest time for which a workload is idle by its own choice, as a slow consumer is.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
 /// The dependencies of an outcome, which determine the faults that can explain it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::system) enum Dependency {
-    /// A session, which must survive bulk traffic and the graceful restarts of other servers.
+    /// A session, which must survive bulk traffic and a little packet loss.
     Session,
     /// The quorum of a group.
     Group,
@@ -34,7 +39,7 @@ pub(in crate::system) struct Mishap {
     pub(in crate::system) dependency: Dependency,
     /// The start of the operation.
     pub(in crate::system) began: Duration,
-    /// The timeout that the operation has reached, if any, or its longest part between retries.
+    /// The timeout that the operation has reached, if any.
     pub(in crate::system) expired_timeout: Option<Duration>,
 }
 
@@ -44,8 +49,10 @@ struct Standstill {
     ended: Duration,
     /// The latest time at which the lack of a majority explains it.
     excused_at: Duration,
-    /// The additional time that bulk traffic or the search for a gateway requires.
-    extension: Duration,
+    /// The additional time that bulk traffic requires.
+    backlog: Duration,
+    /// The number of failovers that one fault can require, one after another.
+    failovers: u32,
 }
 
 /// The result of comparing a [`Standstill`] with its limits.
@@ -74,16 +81,13 @@ impl Contract {
         let is_session = mishap.dependency == Dependency::Session;
         // The latency has a long tail, so the book recommends 25 round trips even for a lease.
         let is_tight = |timeout| timeout < 25 * 2 * self.links.latency.mean;
-        let has_failed = self
-            .servers
-            .get(&host)
-            .is_some_and(super::Server::has_failed);
+        let server = self.servers.get(&host);
+        let has_failed = server.is_some_and(|it| it.has_failed() && !it.is_restarting);
         if has_failed || self.is_abandoned(host) || self.excused_at > began {
             Some(NO_MAJORITY)
         } else if mishap.is_client && is_recent(self.lossy_at.get(&host).copied()) {
             Some(LOSSY_GATEWAY)
         } else if is_recent(self.latest_fault())
-            || (!is_session && is_recent(self.restarted_at))
             || (mishap.dependency != Dependency::Connection && is_recent(self.buggified_at))
         {
             Some(RECENT_FAULT)
@@ -96,6 +100,39 @@ impl Contract {
         } else {
             None
         }
+    }
+
+    /// Returns the excuse for an operation or a workload that has waited since `began`, or `None`
+    /// if the cluster has been healthy. The reconnections after a fault can cause further elections.
+    pub(in crate::system) fn excuse_pause(&self, began: Duration) -> Option<Excuse> {
+        let is_recent = |at: Option<Duration>| at.is_some_and(|at| began <= at + 2 * OUTAGE_MAX);
+        let is_down = |it: &super::Server| it.has_failed() && !it.is_restarting;
+        if is_recent(self.latest_fault().max(self.buggified_at))
+            || self.has_abandoned_servers()
+            || self.servers.values().any(is_down)
+        {
+            Some(RECENT_FAULT)
+        } else if is_recent(self.degraded_at.max(self.packet_faults_at))
+            || self.links.bandwidth.is_some()
+            || !self.narrow_hosts.is_empty()
+        {
+            Some(SLOWNESS)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the longest duration of a short operation without a fault.
+    pub(in crate::system) fn pause_max(&self) -> Duration {
+        let round_trip = (2 * self.links.latency.mean).max(ROUND_TRIP_MAX);
+        PAUSE_MAX * round_trip.as_millis() as u32 / ROUND_TRIP_MAX.as_millis() as u32
+    }
+
+    /// Returns whether `host` was not ready yet at `at`, so that an application
+    /// would have received no requests there.
+    pub(in crate::system) fn was_starting(&self, host: NodeIndex, at: Duration) -> bool {
+        let server = self.servers.get(&host);
+        server.is_some_and(|it| it.ready_at.is_none_or(|ready_at| at < ready_at))
     }
 
     /// Returns the latest time at which a fault was in effect, apart from those of all links.
@@ -128,12 +165,15 @@ impl Contract {
     fn lateness(&self, standstill: &Standstill) -> Lateness {
         let Standstill { began, ended, .. } = *standstill;
         let since = began.max(standstill.excused_at);
-        if ended <= began + OUTAGE_MAX {
+        let calm = (IDLE_MAX + self.pause_max()).min(OUTAGE_MAX);
+        let outage = self.outage_max(began) * standstill.failovers;
+        if ended <= began + calm + standstill.backlog {
             Lateness::InTime
-        } else if ended <= since + OUTAGE_MAX {
+        } else if since > began && ended <= since + OUTAGE_MAX {
             Lateness::Excused(NO_MAJORITY)
-        } else if ended <= since + self.outage_max(began) + standstill.extension {
-            Lateness::Excused(SLOWNESS)
+        } else if ended <= since + outage + standstill.backlog {
+            let excuse = self.excuse_pause(began);
+            excuse.map_or(Lateness::Overdue, Lateness::Excused)
         } else {
             Lateness::Overdue
         }
@@ -152,7 +192,8 @@ impl Contract {
             began: set_at + delay,
             ended: at,
             excused_at: self.excused_at + delay,
-            extension: Duration::ZERO,
+            backlog: Duration::ZERO,
+            failovers: 1,
         };
         at > standstill.began && self.lateness(&standstill).count() == Lateness::Overdue
     }
@@ -175,7 +216,8 @@ impl Contract {
             began: latest,
             ended: self.now,
             excused_at: self.excused_at.max(impaired_at),
-            extension: self.outage_max(latest) + backlog,
+            backlog,
+            failovers: 2,
         });
         let was_lossy = self.lossy_at.get(&host).is_some_and(|at| *at > latest);
         let lateness = match lateness {
@@ -192,25 +234,16 @@ impl Contract {
         }
         for (group, latest) in &self.progress {
             let mut excused_at = self.excused_at;
-            let is_exchange = self.exchanges.contains(group);
-            if is_exchange {
+            if self.exchanges.contains(group) {
                 excused_at = excused_at.max(self.lacked_partner_at);
             }
-            let lateness_after = |excused_at| {
-                self.lateness(&Standstill {
-                    began: *latest,
-                    ended: self.now,
-                    excused_at,
-                    extension: self.backlogs.get(group).copied().unwrap_or_default(),
-                })
-            };
-            let mut lateness = lateness_after(excused_at);
-            if is_exchange
-                && lateness == Lateness::Overdue
-                && lateness_after(self.stranded_at) != Lateness::Overdue
-            {
-                lateness = Lateness::Excused(STALE_DNS);
-            }
+            let lateness = self.lateness(&Standstill {
+                began: *latest,
+                ended: self.now,
+                excused_at,
+                backlog: self.backlogs.get(group).copied().unwrap_or_default(),
+                failovers: 1,
+            });
             if is_counted {
                 lateness.count();
             }

@@ -237,7 +237,7 @@ fn random_features(seed: u64, rng: &mut ChaCha8Rng, storage: Storage) -> Vec<Fea
     features
 }
 
-pub(super) fn pick<T: Clone>(rng: &mut ChaCha8Rng, choices: &[T]) -> T {
+pub(crate) fn pick<T: Clone>(rng: &mut ChaCha8Rng, choices: &[T]) -> T {
     choices[below(rng, choices.len() as u64) as usize].clone()
 }
 

@@ -27,7 +27,7 @@ const LEASES: &str = "leases";
 const TTL_MIN: Duration = Duration::from_secs(3);
 
 const TURN: OperationKind = OperationKind::waiting("acquisition of the lock");
-const ACQUIRE: OperationKind = OperationKind::waiting("acquisition of a free key");
+const ACQUIRE: OperationKind = OperationKind::waiting("acquisition of a free key").short();
 
 pub(super) struct LeaseWorkload {
     run: SystemRun,

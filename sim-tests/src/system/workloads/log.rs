@@ -33,7 +33,7 @@ const BACKLOG_MAX: usize = 40;
 /// An upper bound for the stored size of a message without its padding.
 const MESSAGE_OVERHEAD: u64 = 512;
 
-const APPEND: OperationKind = OperationKind::command("append");
+const APPEND: OperationKind = OperationKind::command("append").short();
 const APPEND_MANY: OperationKind = OperationKind::command("append of a batch");
 const APPEND_WITH_ID: OperationKind = OperationKind::command("append with an id");
 const APPEND_ONCE: OperationKind = OperationKind::command("numbered append");

@@ -25,9 +25,9 @@ use crate::values::Payload;
 
 pub(in crate::system) const MACHINE: &str = "machine";
 
-const EXECUTE: OperationKind = OperationKind::command("command of the state machine");
+const EXECUTE: OperationKind = OperationKind::command("command of the state machine").short();
 const EXECUTE_IN_TERM: OperationKind = OperationKind::command("command for one term");
-const QUERY: OperationKind = OperationKind::query("query of the state machine");
+const QUERY: OperationKind = OperationKind::query("query of the state machine").short();
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Reserve {

@@ -23,7 +23,6 @@ use smalti_sim::time::SimTime;
 use smalti_sim::{
     AppResult, Control, Phase, Replica, Workload, phase, reached, sleep, wait_for_phase,
 };
-use tokio::time::Instant;
 
 use crate::system::SECOND;
 use crate::system::attempts::{Actor, OperationKind};
@@ -37,13 +36,13 @@ const REGISTERS: u64 = 3;
 /// The number of log entries whose changes can exceed 32 KiB. No write has more than 512 bytes.
 const LONG_RESULT_ENTRIES: u64 = 64;
 
-const WRITE: OperationKind = OperationKind::command("write to the map");
+const WRITE: OperationKind = OperationKind::command("write to the map").short();
 const UPDATE: OperationKind = OperationKind::command("update of the map");
-const SWAP: OperationKind = OperationKind::command("compare-and-swap in the map");
+const SWAP: OperationKind = OperationKind::command("compare-and-swap in the map").short();
 const BATCH: OperationKind = OperationKind::command("batch of the map");
 const TTL_WRITE: OperationKind = OperationKind::command("write with a TTL");
-const READ: OperationKind = OperationKind::query("strong read of the map");
-const GET: OperationKind = OperationKind::query("read of one key");
+const READ: OperationKind = OperationKind::query("strong read of the map").short();
+const GET: OperationKind = OperationKind::query("read of one key").short();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum MapKey {
@@ -111,27 +110,18 @@ async fn swap_by_update<A>(
     old: Option<Payload>,
     new: Option<Payload>,
 ) -> Result<Executed<Option<Payload>>, CommandError<()>> {
-    let (sender, first_seen) = mpsc::channel();
-    let mut seen = BTreeSet::new();
-    let mut times = vec![Instant::now()];
-    let mut attempt = actor.begin(UPDATE);
+    let (sender, seen) = mpsc::channel();
     let update = map.update(key, move |now| {
-        // A retry with a known value proves no competing write, so it excuses nothing.
-        if seen.insert(now.map(|payload| payload.0)) {
-            // The closure can outlive a caller that has timed out.
-            let _ = sender.send(Instant::now());
-        }
+        // The closure can outlive a caller that has timed out.
+        let _ = sender.send(now.map(|payload| payload.0));
         if now == old { new } else { now }
     });
-    let result = update.await;
-    times.extend(first_seen.try_iter().skip(1));
-    if times.len() > 1 {
-        times.push(Instant::now());
-        let durations = times.windows(2).map(|pair| pair[1] - pair[0]);
-        attempt.record_retries(durations.max().unwrap_or_default());
-    }
-    attempt.end(std::slice::from_ref(&result), |_| false);
-    result
+    // A retry with a known value proves no competing write.
+    let is_contended = |error: &CommandError<()>| {
+        matches!(error, CommandError::TimedOut(()) | CommandError::Unknown)
+            && BTreeSet::from_iter(seen.try_iter()).len() > 1
+    };
+    actor.request(UPDATE, update, is_contended).await
 }
 
 fn client_name(host: &str) -> String {

@@ -18,9 +18,9 @@ use crate::values::Payload;
 
 const QUEUE: &str = "queue";
 
-const PUT: OperationKind = OperationKind::command("insertion into the queue");
+const PUT: OperationKind = OperationKind::command("insertion into the queue").short();
 const TAKE: OperationKind = OperationKind::command("removal from the queue");
-const READ: OperationKind = OperationKind::query("strong read of the queue");
+const READ: OperationKind = OperationKind::query("strong read of the queue").short();
 
 type Written<T> = Result<(Version, T), smalti_core::Error>;
 

@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SMALL_CALL: OperationKind = OperationKind::call("small call", TIMEOUT);
 const ROUTED_CALL: OperationKind = OperationKind::call("routed call", TIMEOUT);
 const BURST_CALL: OperationKind = OperationKind::call("call of a burst", TIMEOUT);
-const REMOTE_CALL: OperationKind = OperationKind::call("call to another server", TIMEOUT);
+const REMOTE_CALL: OperationKind = OperationKind::call("call to another server", TIMEOUT).short();
 
 #[derive(Debug)]
 struct Request {

@@ -1,0 +1,181 @@
+//! The time by which each operation must have succeeded.
+
+use std::time::Duration;
+
+use super::SECOND;
+use super::setup::Service;
+
+/// The longest duration of an operation that nothing disturbs, which is ten round trips.
+const UNAFFECTED: Duration = Duration::from_millis(300);
+/// The longest duration of an operation while servers start or stop.
+const PLANNED: Duration = SECOND;
+/// The time after a crash by which all operations have resumed.
+const FAILOVER: Duration = Duration::from_secs(3);
+/// The time after a crash by which the connections to the node have timed out.
+const CONNECTION_LOSS: Duration = Duration::from_millis(13_500);
+
+/// The nodes that take part in an operation, apart from its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Parties {
+    /// The leader of a group, and any majority of its voters.
+    Leader(Service),
+    /// Any server, as a gateway or a handler.
+    AnyServer,
+    /// The client that never fails.
+    Anchor,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TimedOperation {
+    pub(super) parties: Parties,
+    pub(super) began: Duration,
+    /// Whether the process has just started, so that it must first find its peers.
+    pub(super) is_first: bool,
+}
+
+/// The fault of a server.
+#[derive(Clone, Debug)]
+pub(super) struct ServerFailure {
+    pub(super) host: String,
+    pub(super) at: Duration,
+    /// The groups that the server was leading.
+    pub(super) led: Vec<Service>,
+}
+
+impl ServerFailure {
+    fn affects(&self, operation: TimedOperation, ended: Duration) -> bool {
+        let takes_part = match operation.parties {
+            Parties::Leader(service) => self.led.contains(&service),
+            Parties::AnyServer => true,
+            Parties::Anchor => false,
+        };
+        takes_part && self.at <= ended && operation.began <= self.at + FAILOVER
+    }
+}
+
+/// The disruptions so far. The faults of a client are not among them, because they permit nothing.
+#[derive(Default)]
+pub(super) struct Deadlines {
+    /// The periods in which servers were starting or stopping.
+    changes: Vec<std::ops::Range<Duration>>,
+    failures: Vec<ServerFailure>,
+}
+
+impl Deadlines {
+    pub(super) fn begin_change(&mut self, now: Duration) {
+        self.changes.push(now..Duration::MAX);
+    }
+
+    pub(super) fn end_change(&mut self, now: Duration) {
+        if let Some(change) = self.changes.last_mut() {
+            change.end = now;
+        }
+    }
+
+    pub(super) fn record_failure(&mut self, failure: ServerFailure) {
+        self.failures.push(failure);
+    }
+
+    /// Returns the deadline of an operation that has ended at `ended`, and the promise that sets
+    /// it.
+    pub(super) fn of(&self, operation: TimedOperation, ended: Duration) -> (Duration, Promise) {
+        let began = operation.began;
+        let mut changes = self.changes.iter();
+        let is_changing = changes.any(|it| it.start <= ended && began <= it.end);
+        let usual = if operation.is_first || (is_changing && operation.parties != Parties::Anchor) {
+            (began + PLANNED, Promise::Planned)
+        } else {
+            (began + UNAFFECTED, Promise::Unaffected)
+        };
+        let mut failures = self.failures.iter();
+        match failures.rfind(|it| it.affects(operation, ended)) {
+            Some(failure) => (usual.0.max(failure.at + FAILOVER), Promise::Failover),
+            None => usual,
+        }
+    }
+
+    /// Returns whether a call that is not idempotent may have been sent to a failed server, and has
+    /// ended in time. `handler` is the host that has started the call, if any.
+    pub(super) fn may_lose_call(
+        &self,
+        call: TimedOperation,
+        handler: Option<&str>,
+        ended: Duration,
+    ) -> bool {
+        self.failures.iter().any(|failure| {
+            failure.affects(call, ended)
+                && handler.is_none_or(|host| host == failure.host)
+                && ended <= failure.at + CONNECTION_LOSS
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Promise {
+    Planned,
+    Failover,
+    Unaffected,
+}
+
+impl Promise {
+    /// Returns the situation that the promise covers, which is also its coverage point.
+    pub(super) const fn situation(self) -> &'static str {
+        match self {
+            Self::Planned => "during a restart or a scaling",
+            Self::Failover => "after the crash of a server",
+            Self::Unaffected => "although all nodes that take part are healthy",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn operation(parties: Parties, began: u32) -> TimedOperation {
+        TimedOperation {
+            parties,
+            began: began * SECOND,
+            is_first: false,
+        }
+    }
+
+    fn after_a_crash() -> Deadlines {
+        let mut deadlines = Deadlines::default();
+        deadlines.record_failure(ServerFailure {
+            host: "a".to_owned(),
+            at: 10 * SECOND,
+            led: vec![Service::Map],
+        });
+        deadlines
+    }
+
+    #[test]
+    fn a_crash_extends_only_the_deadlines_of_operations_in_which_the_server_takes_part() {
+        for (parties, began, millis) in [
+            (Parties::Leader(Service::Map), 11, 13_000),
+            (Parties::AnyServer, 11, 13_000),
+            (Parties::AnyServer, 14, 14_300),
+            (Parties::Leader(Service::Log), 11, 11_300),
+            (Parties::Anchor, 11, 11_300),
+        ] {
+            let (deadline, _) = after_a_crash().of(operation(parties, began), 20 * SECOND);
+            assert_eq!(deadline.as_millis(), millis, "{parties:?} at {began} s");
+        }
+    }
+
+    #[test]
+    fn only_an_early_call_that_no_other_server_has_started_may_be_lost() {
+        for case @ (began, handler, ended, may_be_lost) in [
+            (11, None, 23, true),
+            (9, Some("a"), 23, true),
+            (11, Some("b"), 23, false),
+            (14, None, 23, false),
+            (11, None, 24, false),
+        ] {
+            let call = operation(Parties::AnyServer, began);
+            let result = after_a_crash().may_lose_call(call, handler, ended * SECOND);
+            assert_eq!(result, may_be_lost, "{case:?}");
+        }
+    }
+}
