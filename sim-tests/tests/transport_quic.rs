@@ -1,4 +1,5 @@
-//! The transport suite over QUIC on loopback, on both kinds of tokio runtime.
+//! The transport suite over QUIC on loopback with both kinds of tokio runtime, and in the
+//! simulator.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -36,4 +37,58 @@ mod multi_thread {
     }
 
     smalti_sim_tests::transport_suite!(run);
+}
+
+mod simulated {
+    use std::net::Ipv4Addr;
+    use std::sync::Arc;
+
+    use smalti_base::{Mutant, MutantTest, assert_noticed};
+    use smalti_sim::Simulation;
+    use smalti_sim_tests::transport_suite::{Case, TransportEnv, limits};
+
+    fn run(case: Case) {
+        let simulation = Simulation::new(1).host_on_runtime("host", move |runtime| async move {
+            case(TransportEnv {
+                runtime: Arc::new(move || runtime.clone()),
+                listen: vec![(Ipv4Addr::UNSPECIFIED, 0).into()],
+                ..super::world()
+            })
+            .await;
+            Ok(())
+        });
+        if let Err(error) = simulation.run() {
+            panic!("{error}");
+        }
+    }
+
+    smalti_sim_tests::transport_suite!(run);
+
+    #[test]
+    fn the_suite_detects_a_wrong_count_of_streams() {
+        let noticed_by: [MutantTest<()>; 3] = [
+            (
+                Mutant::WithheldCreditIgnored,
+                |()| run(|it| Box::pin(limits::long_streams_open_after_short_ones(it))),
+                "timed out waiting for the long streams",
+            ),
+            (
+                Mutant::WithheldCreditIgnored,
+                |()| run(|it| Box::pin(limits::ended_streams_are_replaced_at_the_maximum(it))),
+                "timed out waiting for the streams",
+            ),
+            (
+                Mutant::BlockedOpenerIgnored,
+                |()| {
+                    run(|it| {
+                        Box::pin(
+                            limits::streams_open_while_only_their_opener_holds_earlier_ones(it),
+                        )
+                    })
+                },
+                "timed out waiting for the held streams",
+            ),
+        ];
+        assert_noticed(&noticed_by, |mutant| Mutant::enable_on_thread(Some(mutant)));
+    }
 }

@@ -28,7 +28,10 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Draining takes three probe timeouts, which can be minutes if a paused peer has inflated the RTT.
 pub const CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// The maximum number of open streams that each end of a connection may have started.
+/// The number of streams that each end of a connection can open and leave open.
+///
+/// A stream counts until both ends have ended it. A transport that returns the credit of ended
+/// streams in batches must permit correspondingly more streams, which is a seventh for QUIC.
 pub const STREAMS_MAX: u32 = 4_096;
 
 /// The initial limit of the bytes of one stream that have been written but not read.
@@ -45,7 +48,8 @@ pub const WINDOW_BUDGET: u64 = 256 << 20;
 
 /// The initial limit of the bytes that have been written but not read, over all streams of a
 /// connection. The limit rises with the number of streams (see [`connection_window_for`]), and when
-/// a stream's window grows.
+/// a stream's window grows. A writer may be blocked at seven eighths of the limit, because the
+/// receiver returns credit in batches.
 pub const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// The maximum number of bytes of a connection that have been written but not acknowledged.

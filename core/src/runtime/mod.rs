@@ -37,6 +37,7 @@ mod local_discovery;
 pub(crate) mod oneshot;
 mod relay_paths;
 mod stores;
+mod stream_limit;
 mod transport;
 mod tuning;
 mod variation;
@@ -59,6 +60,7 @@ pub use smalti_discovery::ListingChange;
 use smalti_discovery::PeerEntry;
 pub use smalti_discovery::paths::{RelayedPath, Route};
 pub use stores::{OpenStore, Stores};
+pub use stream_limit::{BlockedReports, StreamLimit};
 pub use transport::{
     BiStream, BindError, Connection, ConnectionError, DialError, Endpoint, EndpointConfig,
     RecvStream, SendDatagramError, SendStream, StreamError,

@@ -111,7 +111,8 @@ pub trait Connection: Send + Sync + 'static {
     /// Returns a counter that increases whenever packets arrive from the peer.
     fn received(&self) -> u64;
 
-    /// Opens a bidirectional stream. Waits while the peer's limit of open streams is reached.
+    /// Opens a bidirectional stream. Waits while the peer's limit of open streams is reached, which
+    /// must allow [`STREAMS_MAX`](super::limits::STREAMS_MAX) streams.
     ///
     /// The peer learns of the stream when it receives the first bytes.
     ///

@@ -1,11 +1,11 @@
 //! One connection to one peer for one protocol.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
-use quinn::VarInt;
 use rustls::pki_types::CertificateDer;
 use smalti_base::id::PeerId;
 use smalti_base::time::Duration;
@@ -18,26 +18,45 @@ use super::error::LocalClose;
 use super::identity::peer_of_chain;
 use super::stream::{QuicRecvStream, QuicSendStream};
 
+/// The memory in bytes that quinn charges to the receive buffer for each datagram. Quinn announces
+/// the whole buffer as the maximum size of a datagram, but closes the connection if a datagram and
+/// this overhead exceed the buffer.
+const DATAGRAM_OVERHEAD: usize = size_of::<Bytes>();
+
 /// A QUIC connection whose handshake is complete.
 pub(super) struct QuicConnection {
     inner: quinn::Connection,
     peer: PeerId,
     protocol: Alpn,
     close: Arc<LocalClose>,
-    accepted: Arc<HalfCounter>,
+    /// Counts the peer's streams of which this end holds a half.
+    accepted: StreamCounter,
     /// Counts the receiving halves of the streams that this end has opened.
-    opened: Arc<HalfCounter>,
-    /// The number of streams that the peer may currently have open. It is zero until the peer is
-    /// admitted.
-    streams_permitted: AtomicU32,
-    initial_streams: u32,
-    streams_max: u32,
+    opened: StreamCounter,
     credits: Arc<Credits>,
 }
 
-/// Counts open stream halves using the reference count of its `Arc`.
-#[derive(Debug)]
-pub(super) struct HalfCounter;
+/// Counts streams using the reference count of an `Arc`.
+#[derive(Default)]
+struct StreamCounter(Arc<()>);
+
+/// Counts one stream until all clones are dropped.
+#[derive(Clone)]
+pub(super) struct CountedStream {
+    _reference: Arc<StreamCounter>,
+}
+
+impl StreamCounter {
+    fn add(&self) -> CountedStream {
+        CountedStream {
+            _reference: Arc::new(Self(self.0.clone())),
+        }
+    }
+
+    fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
 
 impl QuicConnection {
     /// Wraps an established connection. Returns `None` if the handshake did not provide the peer's
@@ -55,15 +74,8 @@ impl QuicConnection {
             close: LocalClose::new(endpoint.close_code.clone(), Some(inner.clone())),
             credits: Credits::new(inner.clone(), endpoint),
             inner,
-            accepted: Arc::new(HalfCounter),
-            opened: Arc::new(HalfCounter),
-            streams_permitted: AtomicU32::new(if endpoint.is_restricted() {
-                0
-            } else {
-                endpoint.settings.initial_streams()
-            }),
-            initial_streams: endpoint.settings.initial_streams(),
-            streams_max: endpoint.settings.streams_max,
+            accepted: StreamCounter::default(),
+            opened: StreamCounter::default(),
         })
     }
 
@@ -71,10 +83,9 @@ impl QuicConnection {
         &self,
         send: quinn::SendStream,
         recv: quinn::RecvStream,
-        accepted: Option<&Arc<HalfCounter>>,
+        accepted: Option<CountedStream>,
     ) -> BiStream {
         let close = &self.close;
-        let accepted = accepted.cloned();
         (
             Box::new(QuicSendStream::new(
                 send,
@@ -86,30 +97,9 @@ impl QuicConnection {
                 recv,
                 self.credits.clone(),
                 close.clone(),
-                accepted.unwrap_or_else(|| self.opened.clone()),
+                accepted.unwrap_or_else(|| self.opened.add()),
             )),
         )
-    }
-
-    /// Doubles the peer's stream limit once half of the permitted streams are open.
-    fn permit_more_streams(&self) {
-        let permitted = self.streams_permitted.load(Ordering::Relaxed);
-        // Each stream holds two references, and the connection holds one.
-        let halves = Arc::strong_count(&self.accepted) - 1;
-        let more = permitted.saturating_mul(2).min(self.streams_max);
-        if halves < permitted as usize || more == permitted {
-            return;
-        }
-        let exchanged = self.streams_permitted.compare_exchange(
-            permitted,
-            more,
-            Ordering::Relaxed,
-            Ordering::Relaxed,
-        );
-        if exchanged.is_ok() {
-            self.inner
-                .set_max_concurrent_bi_streams(VarInt::from_u32(more));
-        }
     }
 
     fn error(&self, error: quinn::ConnectionError) -> ConnectionError {
@@ -143,11 +133,7 @@ impl Connection for QuicConnection {
     }
 
     fn admit(&self) {
-        let streams = self.initial_streams;
-        if self.streams_permitted.fetch_max(streams, Ordering::Relaxed) == 0 {
-            self.inner.set_max_concurrent_bi_streams(streams.into());
-            self.credits.admit();
-        }
+        self.credits.admit();
     }
 
     fn received(&self) -> u64 {
@@ -156,11 +142,11 @@ impl Connection for QuicConnection {
 
     fn open(&self) -> BoxFuture<'_, Result<BiStream, ConnectionError>> {
         Box::pin(async {
-            match self.inner.open_bi().await {
+            let mut opening = pin!(self.inner.open_bi());
+            match poll_fn(|cx| self.credits.poll_open(cx, opening.as_mut())).await {
                 Ok((send, recv)) => {
                     let stream = self.halves(send, recv, None);
-                    self.credits
-                        .cover_streams(Arc::strong_count(&self.opened) - 1);
+                    self.credits.cover_streams(self.opened.count());
                     Ok(stream)
                 }
                 Err(error) => Err(self.error(error)),
@@ -172,8 +158,9 @@ impl Connection for QuicConnection {
         Box::pin(async {
             match self.inner.accept_bi().await {
                 Ok((send, recv)) => {
-                    let stream = self.halves(send, recv, Some(&self.accepted));
-                    self.permit_more_streams();
+                    let id = recv.id();
+                    let stream = self.halves(send, recv, Some(self.accepted.add()));
+                    self.credits.on_accepted(id, self.accepted.count());
                     Ok(stream)
                 }
                 Err(error) => Err(self.error(error)),
@@ -183,6 +170,11 @@ impl Connection for QuicConnection {
 
     fn send_datagram(&self, datagram: Bytes) -> Result<(), SendDatagramError> {
         let len = datagram.len();
+        let max = self.inner.max_datagram_size();
+        let max = max.map(|max| max.saturating_sub(DATAGRAM_OVERHEAD));
+        if let Some(max) = max.filter(|max| len > *max) {
+            return Err(SendDatagramError::TooLarge { len, max });
+        }
         self.inner
             .send_datagram(datagram)
             .map_err(|error| match error {

@@ -6,8 +6,10 @@
 //! stream. A peer that ignores the credits is still limited by the receive window of the
 //! connection, which quinn enforces.
 //!
-//! The credit stream and its tasks are created on first use, so a connection that carries only
-//! short streams does not pay for them.
+//! The same stream carries the reports of an end that is blocked by the [`StreamLimit`].
+//!
+//! The credit stream and its tasks are created on first use, so a connection that carries only a
+//! few short streams does not pay for them.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -23,7 +25,7 @@ use smalti_base::time::Instant;
 use smalti_core::runtime::flow_control::{
     Credit, ReceiveWindow, RoundTrip, SendWindow, WindowBudget,
 };
-use smalti_core::runtime::limits;
+use smalti_core::runtime::{BlockedReports, StreamLimit, limits};
 use tokio::sync::Notify;
 
 use super::endpoint::QuicEndpoint;
@@ -31,6 +33,10 @@ use super::endpoint::QuicEndpoint;
 /// The size of a credit on the wire: the stream id, the bytes read and the window, as little-endian
 /// 64-bit integers.
 const RECORD_LEN: usize = 24;
+
+/// The id of a record which reports that its sender cannot open a stream. Its second field is the
+/// number of streams that the sender has opened. No stream has this id, so older peers ignore it.
+const BLOCKED_ID: u64 = u64::MAX;
 
 /// The number of bytes by which credits may exceed the send window and the streams' overdrafts.
 const CREDIT_RESERVE: u64 = 512 << 10;
@@ -61,6 +67,9 @@ struct CreditState {
     /// The part of the receive window that covers larger windows, in bytes. Neither part shrinks,
     /// because QUIC cannot revoke credit.
     grown_windows: u64,
+    /// `None` until the peer is admitted.
+    stream_limit: Option<StreamLimit>,
+    blocked: BlockedReports,
 }
 
 /// The latest credit that the writer of a stream has not applied yet.
@@ -81,6 +90,7 @@ impl Credits {
             receive_budget: endpoint.window_budget.for_connection(),
             state: Mutex::new(CreditState {
                 initial_windows: endpoint.settings.connection_window.into(),
+                stream_limit: (!endpoint.is_restricted()).then(StreamLimit::default),
                 ..CreditState::default()
             }),
             has_outgoing: Notify::new(),
@@ -110,9 +120,55 @@ impl Credits {
             .set_receive_window(window.unwrap_or(VarInt::MAX));
     }
 
-    /// Replaces the small receive window of a peer that was not admitted.
+    /// Replaces the small limits of a peer that was not admitted.
     pub(super) fn admit(&self) {
-        self.update_receive_window(&self.lock());
+        let mut state = self.lock();
+        if state.stream_limit.is_none() {
+            let limit = state.stream_limit.insert(StreamLimit::default());
+            self.connection
+                .set_max_concurrent_bi_streams(limit.with_withheld_credit().into());
+            self.update_receive_window(&state);
+        }
+    }
+
+    /// Passes an input to the stream limit, and applies the new limit that it returns.
+    fn update_stream_limit(&self, input: impl FnOnce(&mut StreamLimit) -> Option<u32>) {
+        let mut state = self.lock();
+        if let Some(limit) = state.stream_limit.as_mut().and_then(input) {
+            self.connection.set_max_concurrent_bi_streams(limit.into());
+        }
+    }
+
+    /// Records that this end has accepted the stream `id`, and now holds `held` such streams.
+    pub(super) fn on_accepted(self: &Arc<Self>, id: quinn::StreamId, held: usize) {
+        let total = id.index() + 1;
+        self.update_stream_limit(|limit| limit.on_accepted(total, held));
+        if StreamLimit::expects_reports(total) {
+            self.start_reader();
+        }
+    }
+
+    /// Polls the opening of a stream, and reports to the peer if its limit blocks the stream.
+    pub(super) fn poll_open(
+        self: &Arc<Self>,
+        cx: &mut Context<'_>,
+        opening: Pin<&mut quinn::OpenBi<'_>>,
+    ) -> Poll<Result<(quinn::SendStream, quinn::RecvStream), quinn::ConnectionError>> {
+        // Without the lock, a report could miss a stream of another thread and appear outdated.
+        let mut state = self.lock();
+        let opened = opening.poll(cx);
+        if opened.is_ready() {
+            state.blocked.on_opened();
+        } else if let Some(total) = state.blocked.on_blocked() {
+            let record = Credit {
+                read: total,
+                window: 0,
+            };
+            state.outgoing.insert(BLOCKED_ID, record);
+            drop(state);
+            self.wake_writer();
+        }
+        opened
     }
 
     /// Raises the receive window to cover `streams` streams that this end has opened.
@@ -149,6 +205,10 @@ impl Credits {
         }
         state.outgoing.insert(id.into(), credit);
         drop(state);
+        self.wake_writer();
+    }
+
+    fn wake_writer(self: &Arc<Self>) {
         self.has_outgoing.notify_one();
         self.writer.call_once(|| {
             let this = self.clone();
@@ -216,6 +276,14 @@ impl Credits {
         written
     }
 
+    fn start_reader(self: &Arc<Self>) {
+        self.reader.call_once(|| {
+            let this = self.clone();
+            let task = async move { _ = this.read_credits().await };
+            self.runtime.spawn(Box::pin(task));
+        });
+    }
+
     /// Reads credits until the connection is lost or the peer ends the credit stream.
     async fn read_credits(&self) -> Option<()> {
         let mut stream = self.connection.accept_uni().await.ok()?;
@@ -224,6 +292,10 @@ impl Credits {
             stream.read_exact(&mut record).await.ok()?;
             let mut fields = &record[..];
             let [id, read, window] = [(); 3].map(|()| fields.get_u64_le());
+            if id == BLOCKED_ID {
+                self.update_stream_limit(|limit| limit.on_blocked(read));
+                continue;
+            }
             // The stream may have ended while the credit was in flight.
             if let Some(mailbox) = self.lock().incoming.get_mut(&id) {
                 mailbox.credit = Some(Credit { read, window });
@@ -245,11 +317,7 @@ impl SendCredit {
     pub(super) fn new(credits: &Arc<Credits>, id: quinn::StreamId) -> Self {
         let id = id.into();
         credits.lock().incoming.insert(id, Mailbox::default());
-        credits.reader.call_once(|| {
-            let this = credits.clone();
-            let task = async move { _ = this.read_credits().await };
-            credits.runtime.spawn(Box::pin(task));
-        });
+        credits.start_reader();
         Self {
             credits: credits.clone(),
             id,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quinn::congestion::{BbrConfig, ControllerFactory, CubicConfig};
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
-use smalti_core::runtime::{CongestionControl, Tuning, limits};
+use smalti_core::runtime::{CongestionControl, StreamLimit, Tuning, limits};
 
 use super::congestion::YieldingFactory;
 
@@ -101,13 +101,6 @@ pub struct Settings {
     /// The default is 100 ms. A lost first packet is retransmitted after three times this value, so
     /// the RFC's 333 ms would delay such a join by one second.
     pub(crate) initial_rtt: Duration,
-    /// The maximum number of open streams that the peer may initiate on one connection.
-    ///
-    /// The default is 4,096. That is far above the number of subscriptions between two nodes. It is
-    /// also four times the number of concurrent calls of one caller. At the limit, opening a stream
-    /// waits without reporting an error. Each permitted stream uses memory even if it is not open,
-    /// so a connection first permits 16 streams, and permits more as they are used.
-    pub(crate) streams_max: u32,
     /// The maximum number of bytes of one stream that have been written but not read.
     ///
     /// The default is 32 MiB. A window starts at 1 MiB, and
@@ -145,7 +138,6 @@ impl From<Tuning> for Settings {
             idle_timeout: limits::IDLE_TIMEOUT,
             keep_alive_interval: limits::KEEP_ALIVE_INTERVAL,
             initial_rtt: Duration::from_millis(100),
-            streams_max: limits::STREAMS_MAX,
             stream_window: limits::STREAM_WINDOW_MAX,
             connection_window: limits::CONNECTION_WINDOW,
             send_window: limits::SEND_WINDOW,
@@ -167,11 +159,6 @@ impl Settings {
             config.initial_window(initial_window);
             Arc::new(config)
         }
-    }
-
-    /// Returns the stream limit of a new connection.
-    pub(super) fn initial_streams(&self) -> u32 {
-        self.streams_max.min(16)
     }
 
     /// Returns the transport settings for a connection to a peer at `location`.
@@ -206,7 +193,7 @@ impl Settings {
             .max_idle_timeout(Some(self.idle_timeout.try_into()?))
             .keep_alive_interval(Some(self.keep_alive_interval))
             .initial_rtt(self.initial_rtt)
-            .max_concurrent_bidi_streams(VarInt::from_u32(self.initial_streams()))
+            .max_concurrent_bidi_streams(StreamLimit::default().with_withheld_credit().into())
             // The only unidirectional stream carries the credits of the other streams.
             .max_concurrent_uni_streams(VarInt::from_u32(1))
             .stream_receive_window(VarInt::from_u32(self.stream_window))

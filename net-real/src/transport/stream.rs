@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
+use futures_util::FutureExt;
 use quinn::{StoppedError, VarInt};
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::flow_control::{CREDIT_INTERVAL, Credit, ReceiveWindow};
 use smalti_core::runtime::{BoxFuture, ConnectionError, RecvStream, SendStream, StreamError};
 use tokio::sync::Notify;
 
-use super::connection::HalfCounter;
+use super::connection::CountedStream;
 use super::credits::{Credits, SendCredit};
 use super::error::{LocalClose, close_code, var_int};
 use super::reassembly::Reassembly;
@@ -52,7 +53,7 @@ pub(super) struct QuicSendStream {
     close: Arc<LocalClose>,
     /// Retained between polls, so that it stays registered as a waiter.
     stopped: Option<BoxFuture<'static, Result<Option<VarInt>, StoppedError>>>,
-    _accepted: Option<Arc<HalfCounter>>,
+    _accepted: Option<CountedStream>,
 }
 
 impl QuicSendStream {
@@ -60,7 +61,7 @@ impl QuicSendStream {
         inner: quinn::SendStream,
         credits: Arc<Credits>,
         close: Arc<LocalClose>,
-        accepted: Option<Arc<HalfCounter>>,
+        accepted: Option<CountedStream>,
     ) -> Self {
         Self {
             inner,
@@ -87,23 +88,37 @@ impl QuicSendStream {
     }
 
     /// Polls for the number of bytes that may be written now, up to `len`.
-    fn poll_available(
-        &mut self,
-        cx: &mut Context<'_>,
-        len: u64,
-    ) -> Poll<Result<usize, StreamError>> {
+    fn poll_available(&mut self, cx: &Context<'_>, len: u64) -> Poll<usize> {
         if len == 0 || self.written + len < CREDIT_INTERVAL {
-            return Poll::Ready(Ok(len as usize));
+            return Poll::Ready(len as usize);
         }
         let credit = self
             .credit
             .get_or_insert_with(|| SendCredit::new(&self.credits, self.inner.id()));
-        if let Poll::Ready(available) = credit.poll_available(cx, self.written) {
-            return Poll::Ready(Ok(len.min(available).min(WRITE_LEN_MAX) as usize));
+        let available = ready!(credit.poll_available(cx, self.written));
+        Poll::Ready(len.min(available).min(WRITE_LEN_MAX) as usize)
+    }
+
+    /// Writes as much of `chunks` as the credit and the windows of the connection allow.
+    fn poll_write_within_windows(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut [Bytes],
+    ) -> Poll<Result<usize, StreamError>> {
+        let len = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        let available = ready!(self.poll_available(cx, len));
+        if let written @ Poll::Ready(_) = self.poll_write_prefix(cx, chunks, available) {
+            return written;
         }
-        // No more credit arrives if the peer stops the stream or the connection is lost.
-        let code = ready!(self.poll_stopped(cx))?;
-        Poll::Ready(Err(code.map_or(StreamError::Closed, StreamError::Stopped)))
+        if self.overdraft == 0 {
+            self.overdraft = OVERDRAFT_LEN;
+            return Poll::Pending;
+        }
+        let len = available.min(self.overdraft);
+        let credits = self.credits.clone();
+        let written = ready!(credits.overdraw(|| self.poll_write_prefix(cx, chunks, len)))?;
+        self.overdraft -= written;
+        Poll::Ready(Ok(written))
     }
 
     /// Writes at most `len` bytes of `chunks`.
@@ -150,20 +165,13 @@ impl SendStream for QuicSendStream {
         if self.state != SendState::Open {
             return Poll::Ready(Err(StreamError::Closed));
         }
-        let len = chunks.iter().map(|chunk| chunk.len() as u64).sum();
-        let available = ready!(self.poll_available(cx, len))?;
-        if let written @ Poll::Ready(_) = self.poll_write_prefix(cx, chunks, available) {
+        if let written @ Poll::Ready(_) = self.poll_write_within_windows(cx, chunks) {
             return written;
         }
-        if self.overdraft == 0 {
-            self.overdraft = OVERDRAFT_LEN;
-            return Poll::Pending;
-        }
-        let len = available.min(self.overdraft);
-        let credits = self.credits.clone();
-        let written = ready!(credits.overdraw(|| self.poll_write_prefix(cx, chunks, len)))?;
-        self.overdraft -= written;
-        Poll::Ready(Ok(written))
+        // No more credit arrives if the peer stops the stream or the connection is lost. Quinn does
+        // not report a stop either, as long as a window of the connection is full.
+        let code = ready!(self.poll_stopped(cx))?;
+        Poll::Ready(Err(code.map_or(StreamError::Closed, StreamError::Stopped)))
     }
 
     fn finish(&mut self) {
@@ -227,7 +235,7 @@ pub(super) struct QuicRecvStream {
     /// The error that ended the stream. Quinn reports an error only once, and reports a normal end
     /// afterwards.
     failed: Option<StreamError>,
-    _counted: Arc<HalfCounter>,
+    _counted: CountedStream,
 }
 
 impl QuicRecvStream {
@@ -235,7 +243,7 @@ impl QuicRecvStream {
         inner: quinn::RecvStream,
         credits: Arc<Credits>,
         close: Arc<LocalClose>,
-        counted: Arc<HalfCounter>,
+        counted: CountedStream,
     ) -> Self {
         Self {
             inner,
@@ -352,6 +360,13 @@ impl QuicRecvStream {
         }
     }
 
+    /// Lets quinn discard the stream if the peer has reset it. Quinn would return the credit for
+    /// the unread bytes a second time if such a stream were stopped, so each of them would enlarge
+    /// the connection's receive window.
+    fn discard_if_reset(&mut self) {
+        let _ = self.inner.received_reset().now_or_never();
+    }
+
     /// Releases the window and the buffered data of a stream that will return no more data.
     fn release(&mut self) {
         if self.window.granted() != Credit::INITIAL {
@@ -366,6 +381,7 @@ impl QuicRecvStream {
 
 impl Drop for QuicRecvStream {
     fn drop(&mut self) {
+        self.discard_if_reset();
         self.release();
     }
 }
@@ -396,6 +412,7 @@ impl RecvStream for QuicRecvStream {
     }
 
     fn stop(&mut self, code: CloseCode) {
+        self.discard_if_reset();
         // An error means that the stream has already ended.
         let _ = self.inner.stop(var_int(code));
         self.failed.get_or_insert(StreamError::Closed);

@@ -11,7 +11,7 @@ use smalti_base::time::Duration;
 use smalti_base::wire::Side;
 use smalti_core::runtime::{Connection, DialError, SendDatagramError};
 
-use super::{ConnectedPair, ECHO, OTHER, TestEndpoint, TransportEnv, UNKNOWN};
+use super::{ConnectedPair, ECHO, OTHER, TestEndpoint, TransportEnv, UNKNOWN, nap};
 
 /// Both ends are authenticated and report the same protocol.
 pub async fn both_ends_know_each_other_and_the_protocol(world: TransportEnv) {
@@ -202,11 +202,6 @@ pub async fn an_abandoned_accept_loses_no_connection(world: TransportEnv) {
         accepted = a.within("the accept", b.endpoint.accept()).await;
     }
     assert_eq!(accepted.map(|c| c.peer()), Some(a.key.peer_id()));
-}
-
-async fn nap(node: &TestEndpoint) {
-    let deadline = node.runtime.now() + Duration::from_millis(1);
-    node.runtime.sleep_until(deadline, "nap").await;
 }
 
 /// Datagrams can be lost, but are never modified or truncated.

@@ -9,6 +9,7 @@
 
 pub mod closing;
 pub mod connecting;
+pub mod limits;
 pub mod streams;
 
 use std::future::poll_fn;
@@ -59,6 +60,12 @@ macro_rules! transport_suite {
             streams::backpressure_blocks_only_the_unread_stream
             streams::many_streams_run_concurrently_in_both_directions
             streams::a_hundred_streams_may_be_open_at_once
+            limits::long_streams_open_after_short_ones
+            limits::streams_open_while_only_their_opener_holds_earlier_ones
+            limits::ended_streams_are_replaced_at_the_maximum
+            limits::a_stop_ends_a_write_that_waits_for_the_connection
+            limits::unread_resets_do_not_enlarge_the_window
+            limits::the_largest_datagram_arrives_before_admission
             closing::the_code_and_the_reason_of_a_close_are_seen_by_the_peer
             closing::close_fails_pending_operations
             closing::an_acknowledged_stream_can_be_read_after_the_close
@@ -167,7 +174,17 @@ struct ConnectedPair {
 impl ConnectedPair {
     async fn start(world: &TransportEnv) -> Self {
         let a = TestEndpoint::start(world, "a").await;
+        Self::connect(a, TestEndpoint::start(world, "b").await).await
+    }
+
+    /// Connects to a node that requires admission, and does not admit the connection.
+    async fn start_unadmitted(world: &TransportEnv) -> Self {
         let b = TestEndpoint::start(world, "b").await;
+        b.endpoint.require_admission();
+        Self::connect(TestEndpoint::start(world, "a").await, b).await
+    }
+
+    async fn connect(a: TestEndpoint, b: TestEndpoint) -> Self {
         let (a_to_b, b_to_a) = a.within("connect", a.connect(&b, ECHO)).await;
         Self {
             a,
@@ -180,18 +197,30 @@ impl ConnectedPair {
     /// Opens a stream and returns both ends. The acceptor sees a stream only once it carries data,
     /// so this function also sends and reads one byte.
     async fn stream(&self) -> (BiStream, BiStream) {
-        let open = async {
-            let mut stream = self.a_to_b.open().await.expect("the connection is open");
-            write(&mut *stream.0, Bytes::from_static(b"!")).await;
-            stream
-        };
-        let accept = async {
-            let mut stream = self.b_to_a.accept().await.expect("the connection is open");
-            assert_eq!(read(&mut *stream.1, 1).await, b"!");
-            stream
-        };
-        futures_util::future::join(open, accept).await
+        open_stream(&*self.a_to_b, &*self.b_to_a).await
     }
+}
+
+/// Opens a stream like [`ConnectedPair::stream`], at either end of the connection.
+async fn open_stream(opener: &dyn Connection, acceptor: &dyn Connection) -> (BiStream, BiStream) {
+    futures_util::future::join(open_and_write(opener), accept_and_read(acceptor)).await
+}
+
+async fn open_and_write(connection: &dyn Connection) -> BiStream {
+    let mut stream = connection.open().await.expect("the connection is open");
+    write(&mut *stream.0, Bytes::from_static(b"!")).await;
+    stream
+}
+
+async fn accept_and_read(connection: &dyn Connection) -> BiStream {
+    let mut stream = connection.accept().await.expect("the connection is open");
+    assert_eq!(read(&mut *stream.1, 1).await, b"!");
+    stream
+}
+
+async fn nap(node: &TestEndpoint) {
+    let deadline = node.runtime.now() + Duration::from_millis(1);
+    node.runtime.sleep_until(deadline, "nap").await;
 }
 
 async fn within<T>(clock: &dyn Runtime, description: &str, future: impl Future<Output = T>) -> T {

@@ -72,7 +72,8 @@ fn transports_limit_the_number_of_streams() {
             poll_fn(|cx| send.poll_write(cx, &mut [Bytes::from_static(b"x")])).await?;
             streams.push((send, recv));
         }
-        assert_eq!(streams.len(), STREAMS_MAX as usize);
+        // No stream has ended, so the credit that quinn could withhold is available too.
+        assert_eq!(streams.len() as u32, STREAMS_MAX + STREAMS_MAX / 7);
         Ok(())
     });
 }
