@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use smalti_base::id::Digest;
@@ -56,6 +57,22 @@ struct IndexEntry {
     position: u64,
 }
 
+/// The suffix in the name of a complete file.
+struct FileEnd {
+    end: u64,
+    newest: u64,
+}
+
+impl FileEnd {
+    fn parse(suffix: &str) -> Option<Self> {
+        let (end, newest) = suffix.split_once('-')?;
+        Some(Self {
+            end: end.parse().ok()?,
+            newest: newest.parse().ok()?,
+        })
+    }
+}
+
 /// The metadata of a file.
 #[derive(Clone, Debug)]
 pub(crate) struct EventFile {
@@ -69,6 +86,8 @@ pub(crate) struct EventFile {
     /// The group's monotonic time at the last event.
     pub(crate) newest: u64,
     pub(super) index: SparseIndex,
+    /// The offsets within the range that were missing when the unfinished file was recovered.
+    pub(super) gaps: Vec<Range<u64>>,
 }
 
 impl EventFile {
@@ -86,6 +105,7 @@ impl EventFile {
             len: 0,
             newest: 0,
             index: SparseIndex::default(),
+            gaps: Vec::new(),
         }
     }
 
@@ -102,9 +122,7 @@ impl EventFile {
             end: 0,
         };
         let mut file = Self::new(prefix, range, suffix);
-        if let Some((end, newest)) = suffix.split_once('-')
-            && let (Ok(end), Ok(newest)) = (end.parse(), newest.parse())
-        {
+        if let Some(FileEnd { end, newest }) = FileEnd::parse(suffix) {
             file.range.end = end;
             file.newest = newest;
         }
@@ -122,11 +140,12 @@ impl EventFile {
             opened => return opened,
         };
         let is_renamed = |name: &String| {
+            // A file with gaps can have the same start as the file that fills the first gap.
             let suffix = name
                 .strip_prefix(&*self.stem)
                 .and_then(|it| it.strip_prefix('-'));
-            let end = suffix.and_then(|it| it.split_once('-')?.0.parse::<u64>().ok());
-            !self.suffix.contains('-') && end >= Some(self.range.end) && !name.contains('.')
+            let end = suffix.and_then(FileEnd::parse).map(|it| it.end);
+            !self.suffix.contains('-') && end >= Some(self.range.end)
         };
         disk.open(&disk.list()?.into_iter().find(is_renamed).ok_or(error)?)
     }
@@ -138,6 +157,10 @@ impl EventFile {
             kind: FileKind::Events,
             number: u64::from_le_bytes(std::array::from_fn(|index| digest.as_bytes()[index])),
         }
+    }
+
+    pub(super) fn has_gap_at(&self, offset: u64) -> bool {
+        self.gaps.iter().any(|gap| gap.contains(&offset))
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -184,8 +207,10 @@ impl FileCursor {
     }
 
     fn can_read(&self, file: &EventFile, offset: u64) -> bool {
-        let is_before = self.last.as_ref().is_none_or(|last| last.first <= offset);
-        Arc::ptr_eq(&self.stem, &file.stem) && is_before
+        // Liveness: a replay reads each batch of a gap. If each read scanned the gap again, a torn
+        // file could take hours to repair.
+        let last = self.last.as_ref().map_or(u64::MAX, |last| last.first);
+        Arc::ptr_eq(&self.stem, &file.stem) && self.skipped_until.min(last) <= offset
     }
 
     /// Returns the first intact batch that ends after `offset`.

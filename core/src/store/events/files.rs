@@ -233,6 +233,9 @@ impl EventFiles {
         let mut cursor = FileCursor::open(&*self.disk, &file, 0)?;
         let mut intact: Vec<EventRange> = Vec::new();
         while let Some(batch) = cursor.seek(&file, file.range.end)? {
+            if file.range.end < batch.first {
+                file.gaps.push(file.range.end..batch.first);
+            }
             match intact.last_mut().filter(|last| last.end == batch.first) {
                 Some(last) => last.end = batch.end(),
                 None => intact.push(batch.range()),
@@ -257,7 +260,7 @@ impl EventFiles {
         read_salvaging(&*handle, unsynced_from, &mut unsynced)?;
         handle.write_at(unsynced_from, &unsynced)?;
         handle.sync()?;
-        if intact == [file.range] {
+        if file.gaps.is_empty() {
             self.complete(file)?;
         } else {
             // The name of a complete file would hide the gaps from the next run.

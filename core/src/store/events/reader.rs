@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::text::Name;
 use smalti_consensus::event_log::{
@@ -151,7 +152,10 @@ impl StoreView {
         if let Some(missing) = missing.find(|missing| missing.offsets().contains(&offset)) {
             return done(EventRead::Damaged(missing.end));
         }
-        let is_written = offset < range.end && covering(&self.files, range).next().is_some();
+        // A power failure can leave gaps among the unsynced events, which the member emits again.
+        // If it does not, the status reports them as missing.
+        let has_event = |file: &EventFile| !file.has_gap_at(offset) || mutant!(TornGapIsDamage);
+        let is_written = offset < range.end && covering(&self.files, range).any(has_event);
         // The member does not track the events that the group no longer retains.
         let is_awaited = offset >= status.first
             || self

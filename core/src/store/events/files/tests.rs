@@ -212,6 +212,38 @@ fn every_restart_reports_the_gaps_of_an_unfinished_file() {
 }
 
 #[test]
+fn a_cursor_scans_a_gap_only_once() {
+    let disk = with_ten_events();
+    let name = disk.list().unwrap().remove(0);
+    (4..7).for_each(|offset| damage_event(&disk, &name, offset));
+    let (files, _) = open(&disk);
+    let mut cursor = None;
+    let mut read = |first| {
+        let range = range(OURS, first, 10);
+        read_range(&*disk, &files.files, &mut cursor, range, READ_LEN).unwrap()
+    };
+    let gap = FileRead::Missing(range(OURS, 4, 7));
+    assert_eq!(read(4), gap);
+    // Another scan would have to open the file again.
+    disk.remove(&disk.list().unwrap()[0]).unwrap();
+    assert_eq!(read(5), gap);
+    assert_eq!(read(7), FileRead::Events(batches(OURS, 7..10)));
+}
+
+#[test]
+fn a_reader_follows_the_renaming_of_a_file_that_fills_a_gap_at_the_start() {
+    let disk = with_ten_events();
+    let name = disk.list().unwrap().remove(0);
+    (0..2).for_each(|offset| damage_event(&disk, &name, offset));
+    let (mut files, _) = open(&disk);
+    files.write(&write_of(OURS, batches(OURS, 0..2))).unwrap();
+    let outdated = files.files.clone();
+    files.write(&write_of(OURS, batches(OURS, 2..11))).unwrap();
+    let read = read_range(&*disk, &outdated, &mut None, range(OURS, 0, 2), READ_LEN);
+    assert_eq!(read.unwrap(), FileRead::Events(batches(OURS, 0..2)));
+}
+
+#[test]
 fn two_unfinished_files_with_the_same_range_fill_the_gaps_of_each_other() {
     let disk = Arc::<MemoryDisk>::default();
     let mut write = write_of(OURS, batches(OURS, 0..10));

@@ -51,13 +51,23 @@ pub(super) fn run_with(
     consensus: ConsensusConfig,
     test: impl AsyncFn(&LogCluster) -> AppResult + 'static,
 ) {
+    run_seeded(1, hosts, consensus, test);
+}
+
+/// Like [`run_with`], with a `seed` that also selects the writes that a power failure loses.
+pub(super) fn run_seeded(
+    seed: u64,
+    hosts: usize,
+    consensus: ConsensusConfig,
+    test: impl AsyncFn(&LogCluster) -> AppResult + 'static,
+) {
     let cluster = Rc::new(LogCluster::default());
     let test = Rc::new(test);
     let mut config = Config::default();
     config.consensus = consensus;
     let of_outsider = cluster.clone();
     let of_script = cluster.clone();
-    let mut simulation = Simulation::new(1)
+    let mut simulation = Simulation::new(seed)
         .without_tokio_timers()
         .with_production_settings()
         .duration(400 * SECOND)

@@ -33,6 +33,8 @@ mod full_disks;
 #[cfg(feature = "long")]
 mod mutants;
 #[cfg(feature = "long")]
+mod power_failures;
+#[cfg(feature = "long")]
 mod repair;
 #[cfg(feature = "long")]
 mod retention;

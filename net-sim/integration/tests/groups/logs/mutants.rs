@@ -4,8 +4,8 @@ use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
 use super::{
-    appending, backups, clients, consumer_groups, event_digests, failover, retention,
-    reused_offsets, storage, timers,
+    appending, backups, clients, consumer_groups, event_digests, failover, power_failures,
+    retention, reused_offsets, storage, timers,
 };
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig), expected: &'static str) {
@@ -291,6 +291,15 @@ fn unread_keys_hide_deferred() {
         Mutant::UnreadKeysHideDeferred,
         consumer_groups::keys_resume_after_many_failures_while_a_producer_continues,
         "the key resumes",
+    );
+}
+
+#[test]
+fn torn_gap_is_damage() {
+    assert_detected_on_thread(
+        Mutant::TornGapIsDamage,
+        power_failures::a_power_failure_during_a_restore_is_not_reported_as_damage,
+        "a power failure is no damage",
     );
 }
 
