@@ -18,6 +18,7 @@
 //   streams, functions
 //   tickets, relays
 //   discovery
+//   files
 //   connections, store
 //   meters
 //   task
@@ -31,6 +32,7 @@ mod connections;
 pub mod discovery;
 mod encoder;
 mod error;
+pub mod files;
 pub mod functions;
 pub mod groups;
 pub mod internal;

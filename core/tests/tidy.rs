@@ -11,8 +11,15 @@ use std::process::Command;
 /// The maximum number of lines of a source file, without comments and unit tests.
 const LINES_MAX: usize = 800;
 
-/// Directories with generated contents.
-const GENERATED: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "book"];
+/// The ends of the paths of directories with generated contents.
+const GENERATED: [&str; 6] = [
+    ".git",
+    "target",
+    "corpus",
+    "fuzz/artifacts",
+    "coverage",
+    "book",
+];
 
 /// The suffixes of source file names.
 const SOURCES: [&str; 5] = [".rs", ".toml", ".md", ".sh", ".ci/run"];
@@ -47,7 +54,8 @@ fn paths(folder: &str) -> Vec<String> {
                 .path();
             let name = file.file_name().expect("the entry should have a name");
             let name = name.to_string_lossy();
-            if file.is_dir() && !GENERATED.contains(&&*name) && !name.starts_with("target-") {
+            let is_generated = GENERATED.iter().any(|end| file.ends_with(end));
+            if file.is_dir() && !is_generated && !name.starts_with("target-") {
                 folders.push(file);
                 continue;
             }
@@ -127,7 +135,7 @@ fn protocol_crates_contain_no_async_code() {
 
 #[test]
 fn modules_of_core_import_only_from_lower_layers() {
-    const LAYERS: [&[&str]; 13] = [
+    const LAYERS: [&[&str]; 14] = [
         &["error", "internal"],
         &["network"],
         &["admin", "monitoring"],
@@ -137,6 +145,7 @@ fn modules_of_core_import_only_from_lower_layers() {
         &["streams", "functions"],
         &["tickets", "relays"],
         &["discovery"],
+        &["files"],
         &["connections", "store"],
         &["meters"],
         &["task", "watch", "select"],

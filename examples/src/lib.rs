@@ -23,6 +23,7 @@ pages! {
     Discovery "docs/src/discovery.md"
     Errors "docs/src/errors.md"
     Etcd "docs/src/etcd.md"
+    Files "docs/src/files.md"
     Fuzzing "docs/src/fuzzing.md"
     GettingStarted "docs/src/getting-started.md"
     Groups "docs/src/groups.md"

@@ -68,6 +68,7 @@
 //! | Replicate a message log, or consume a group's events | [`logs`] |
 //! | Take locks or elect a leader | [`leases`] |
 //! | Replicate your own state machine with Raft | [`Network::groups`], [`groups`] |
+//! | Store local files that a simulation controls | [`Network::files`], [`files`] |
 //! | Authorize peers | [`tickets`] |
 //! | Handle errors | [`Error`] |
 //! | Export metrics and health checks | [`Network::metrics`], [`monitoring`] |
@@ -150,8 +151,8 @@ pub use smalti_core::{
     Error, ErrorKind, FunctionId, Group, GroupId, GroupKey, Network, NetworkBuilder, NetworkId,
     PeerId, Producer, ProducerOf, ReaderOf, SecretKey, StoreId, StreamConsumer, StreamId,
     StreamProducer, Tag, UniqueId, WriterOf, admin, buggify, collection, collections, declare,
-    discovery, function, functions, groups, leases, logs, monitoring, network, primitives, select,
-    spawn, stream, streams, tag, unique_id,
+    discovery, files, function, functions, groups, leases, logs, monitoring, network, primitives,
+    select, spawn, stream, streams, tag, unique_id,
 };
 
 /// An alias of [`unique_id!`].

@@ -25,8 +25,8 @@ pub struct OsDisk {
     /// The open directory, so that a lack of descriptors cannot interrupt a change before it is
     /// durable. Windows cannot open a directory as a file, so its changes are not synced there.
     handle: Option<File>,
-    /// Holds the lock.
-    _lock: File,
+    /// Holds the lock. A subdirectory has none.
+    lock: Option<File>,
 }
 
 /// Locks the file, retrying for 500 ms. A child process forked by the previous holder shares the
@@ -72,13 +72,12 @@ impl OsDisk {
         let lock = owner_only(&mut options)
             .open(&lock_path)
             .map_err(lock_failed)?;
-        let handle = cfg!(unix).then(|| File::open(&directory));
-        let handle = handle.transpose().map_err(failed)?;
+        let handle = open_directory(&directory).map_err(failed)?;
         match lock_with_retry(&lock) {
             Ok(()) => Ok(Self {
                 handle,
                 directory,
-                _lock: lock,
+                lock: Some(lock),
             }),
             Err(TryLockError::WouldBlock) => Err(StorageError::InUse {
                 subject: directory.display().to_string(),
@@ -87,11 +86,15 @@ impl OsDisk {
         }
     }
 
+    fn is_lock(&self, name: &str) -> bool {
+        self.lock.is_some() && name == LOCK
+    }
+
     /// Returns the path of the file `name`, which must be directly inside the directory.
     fn path(&self, name: &str) -> io::Result<PathBuf> {
         let mut components = Path::new(name).components();
         let is_name = matches!(components.next(), Some(Component::Normal(_)));
-        if !is_name || components.next().is_some() || name == LOCK {
+        if !is_name || components.next().is_some() || self.is_lock(name) {
             return Err(io::ErrorKind::InvalidFilename.into());
         }
         Ok(self.directory.join(name))
@@ -130,9 +133,11 @@ impl Disk for OsDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.path(name)?;
         // Freeing the blocks of a large file takes long, and happens when its last handle is
-        // closed. Another thread closes it, so that the store's writes do not wait.
+        // closed. Another thread closes it, so that the store's writes do not wait. An application's
+        // next write may need the space, so this does not apply to a subdirectory.
         let is_large = |file: &File| file.metadata().is_ok_and(|it| it.len() > LARGE_FILE_LEN);
-        let large = File::open(&path).ok().filter(is_large);
+        let large = self.lock.as_ref().and_then(|_| File::open(&path).ok());
+        let large = large.filter(is_large);
         fs::remove_file(&path).map_err(naming(&path))?;
         self.sync_directory()?;
         if let Some(file) = large {
@@ -149,7 +154,7 @@ impl Disk for OsDisk {
             let entry = entry.map_err(named)?;
             let name = entry.file_name().into_string();
             if let Ok(name) = name
-                && name != LOCK
+                && !self.is_lock(&name)
                 && entry.file_type().map_err(named)?.is_file()
             {
                 names.push(name);
@@ -157,6 +162,20 @@ impl Disk for OsDisk {
         }
         names.sort();
         Ok(names)
+    }
+
+    fn subdirectory(&self, name: &str) -> io::Result<Arc<dyn Disk>> {
+        let directory = self.path(name)?;
+        let opened = create_directory(&directory).and_then(|()| open_directory(&directory));
+        let subdirectory = Self {
+            handle: opened.map_err(naming(&directory))?,
+            directory,
+            lock: None,
+        };
+        // An earlier process may have been killed between a change and its sync.
+        self.sync_directory()?;
+        subdirectory.sync_directory()?;
+        Ok(Arc::new(subdirectory))
     }
 
     #[cfg(unix)]
@@ -179,7 +198,7 @@ impl Disk for OsDisk {
         // stale while the file is open.
         let entries = fs::read_dir(&self.directory).map_err(naming(&self.directory))?;
         let files = entries.filter_map(|it| fs::symlink_metadata(it.ok()?.path()).ok());
-        Ok(files.map(|file| file.len()).sum())
+        Ok(files.filter(|it| !it.is_dir()).map(|it| it.len()).sum())
     }
 
     fn describe(&self) -> String {
@@ -259,6 +278,11 @@ impl DiskFile for OsFile {
         let evicted = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed);
         evicted.map_err(io::Error::from).map_err(naming(&self.path))
     }
+}
+
+/// Opens a directory on the platforms that can sync one.
+fn open_directory(directory: &Path) -> io::Result<Option<File>> {
+    cfg!(unix).then(|| File::open(directory)).transpose()
 }
 
 /// Creates the directory and its ancestors, and syncs its parent.

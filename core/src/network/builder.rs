@@ -478,7 +478,7 @@ impl NetworkBuilder {
     ///
     /// With a data directory, the node's groups, collections, logs and leases are durable unless
     /// they select another [storage](crate::groups::Storage). All nodes that may vote in a group
-    /// therefore need one.
+    /// therefore need one. The application can store its own [files](crate::files) there too.
     ///
     /// The directory is created if it does not exist, and only one node can have it open at a
     /// time. It is bound to the network and the key with which it was created, so the node fails to

@@ -1,6 +1,7 @@
 //! The public handle of a node.
 
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -17,6 +18,7 @@ use crate::admin::Admin;
 use crate::connections::{Connections, PeerPath};
 use crate::discovery::Discovery;
 use crate::discovery::known_peers::KnownPeers;
+use crate::files::Files;
 use crate::functions::Functions;
 use crate::groups::Groups;
 use crate::monitoring::Metrics;
@@ -77,6 +79,7 @@ pub(super) struct NetworkInner {
     streams: Streams,
     groups: Groups,
     functions: Functions,
+    files: Option<Files>,
     pub(super) connections: Connections,
     metrics: Metrics,
     leases: SessionTasks,
@@ -138,6 +141,8 @@ pub(crate) struct NetworkParts {
     /// `None` if there is no data directory.
     pub(crate) store: Option<Store>,
     /// `None` if there is no data directory.
+    pub(crate) files: Option<Files>,
+    /// `None` if there is no data directory.
     pub(crate) known_peers: Option<KnownPeers>,
     pub(crate) tasks: Tasks,
     pub(crate) departure_window: Duration,
@@ -176,7 +181,7 @@ impl Network {
     ///
     /// The node listens only on loopback, does not use mDNS, and has a random network id, so tests
     /// that run concurrently never share data. It creates groups immediately. Durable groups,
-    /// collections and logs are stored in memory, so the node writes no files.
+    /// collections, logs and the application's [files](Self::files) are stored in memory.
     ///
     /// Dropping the last `Network` does not stop this node, so a test needs to hold only the
     /// handles that it uses. The node runs until [`shutdown`](Self::shutdown) is called or the
@@ -258,6 +263,7 @@ impl Network {
             functions: parts.functions.clone(),
             connections: parts.connections.clone(),
             store: parts.store,
+            files: parts.files.clone(),
             known_peers: parts.known_peers,
             departure_window: parts.departure_window,
         };
@@ -303,6 +309,7 @@ impl Network {
             streams: parts.streams,
             groups: parts.groups,
             functions: parts.functions,
+            files: parts.files,
             connections: parts.connections,
             metrics,
             leases,
@@ -349,6 +356,25 @@ impl Network {
     #[must_use]
     pub fn functions(&self) -> &Functions {
         &self.0.functions
+    }
+
+    /// Returns the handle for the application's own [files](crate::files) on this node.
+    ///
+    /// # Errors
+    /// Fails with [`Unsupported`](io::ErrorKind::Unsupported) if the node has no
+    /// [data directory](NetworkBuilder::with_data_dir).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let network = smalti::Network::builder("shop").with_data_dir("data").build().await?;
+    /// network.files()?.write("motto", "fresh tea").await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn files(&self) -> io::Result<Files> {
+        let cause = "the node has no data directory for files; set one with `with_data_dir`";
+        let files = self.0.files.clone();
+        files.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, cause))
     }
 
     /// Returns the node's clock.
@@ -459,6 +485,7 @@ struct Supervisor {
     functions: Functions,
     connections: Connections,
     store: Option<Store>,
+    files: Option<Files>,
     known_peers: Option<KnownPeers>,
     departure_window: Duration,
 }
@@ -503,6 +530,9 @@ impl Supervisor {
         self.tasks.cancel();
         if let Some(known_peers) = &self.known_peers {
             known_peers.closed().await;
+        }
+        if let Some(files) = &self.files {
+            files.close().await;
         }
         // Close the store last, so that it includes the final writes of the other components.
         if let Some(store) = &self.store {

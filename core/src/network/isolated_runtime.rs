@@ -165,6 +165,7 @@ impl Stores for IsolatedRuntime {
             storage: Box::new(InMemoryStorage::new()),
             secret_key: configured_key.unwrap_or_else(|| SecretKey::from("alone")),
             disk: Arc::new(Sink),
+            headroom: Arc::default(),
             is_new: true,
         };
         Box::pin(std::future::ready(Ok(store)))

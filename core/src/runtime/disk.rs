@@ -49,6 +49,17 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Fails if the disk has failed.
     fn list(&self) -> io::Result<Vec<String>>;
 
+    /// Opens the subdirectory `name`, and creates it durably if it does not exist. Its files are
+    /// not part of this directory's [`list`](Self::list) or [`usage`](Self::usage).
+    ///
+    /// # Errors
+    /// Fails if the disk has failed. The default implementation always returns
+    /// [`Unsupported`](io::ErrorKind::Unsupported).
+    fn subdirectory(&self, _name: &str) -> io::Result<Arc<dyn Disk>> {
+        let cause = "the disk does not support subdirectories";
+        Err(io::Error::new(io::ErrorKind::Unsupported, cause))
+    }
+
     /// Returns the size of the volume and its free space, or `None` if the space is unlimited,
     /// which the default implementation assumes.
     ///

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use smalti_base::id::{NetworkId, SecretKey};
 use smalti_consensus::storage::{StorageEngine, StorageError};
@@ -56,6 +57,10 @@ pub struct OpenStore {
     /// this handle exists.
     #[doc(hidden)]
     pub disk: Arc<dyn Disk>,
+    /// The number of free bytes that the next snapshot of the largest group still needs. The
+    /// storage updates it after each round of writes.
+    #[doc(hidden)]
+    pub headroom: Arc<AtomicU64>,
     /// Whether this call created the directory.
     #[doc(hidden)]
     pub is_new: bool,

@@ -10,6 +10,9 @@ use super::file::FileState;
 use super::{DiskOperation, SimDisk, injected_error, lock};
 use crate::rng::below;
 
+/// The maximum length of a file in bytes. The contents are in memory, even those of a sparse file.
+const FILE_LEN_MAX: u64 = 4 << 30;
+
 /// A view of a [`SimDisk`], or of one of its directories, during one boot. All calls fail once the
 /// host has crashed.
 #[derive(Debug)]
@@ -122,6 +125,11 @@ impl Disk for Mount {
         Ok(names.map(str::to_owned).collect())
     }
 
+    fn subdirectory(&self, name: &str) -> io::Result<Arc<dyn Disk>> {
+        let directory = Some(self.path(name));
+        Ok(Arc::new(Self::new(self.disk.clone(), self.boot, directory)))
+    }
+
     fn space(&self) -> io::Result<Option<DiskSpace>> {
         Ok(self.disk.lock().space())
     }
@@ -130,7 +138,11 @@ impl Disk for Mount {
     fn usage(&self) -> io::Result<u64> {
         let directory = self.path("");
         let files = self.disk.files().into_iter();
-        let own = files.filter(|(path, _)| path.starts_with(&directory));
+        let is_own = |path: &str| {
+            let name = path.strip_prefix(&directory);
+            name.is_some_and(|name| !name.contains('/'))
+        };
+        let own = files.filter(|(path, _)| is_own(path));
         Ok(own.map(|(_, len)| len).sum())
     }
 
@@ -156,6 +168,14 @@ impl fmt::Debug for MountedFile {
             .field("boot", &self.boot)
             .finish_non_exhaustive()
     }
+}
+
+fn check_len(len: u64) -> io::Result<()> {
+    if len > FILE_LEN_MAX {
+        let cause = "a simulated file exceeds the maximum of 4 GiB";
+        return Err(io::Error::new(io::ErrorKind::StorageFull, cause));
+    }
+    Ok(())
 }
 
 impl DiskFile for MountedFile {
@@ -185,6 +205,7 @@ impl DiskFile for MountedFile {
         let fails = disk.begin(self.boot, DiskOperation::Write { bytes: len })?;
         let before = lock(&self.state).len();
         disk.check_space(end.saturating_sub(before))?;
+        check_len(end)?;
         let sequence = disk.sequence();
         let mut file = lock(&self.state);
         if fails {
@@ -203,6 +224,7 @@ impl DiskFile for MountedFile {
         }
         let before = lock(&self.state).len();
         disk.check_space(len.saturating_sub(before))?;
+        check_len(len)?;
         lock(&self.state).set_len(disk.sequence(), len);
         Ok(())
     }

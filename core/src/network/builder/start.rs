@@ -22,6 +22,7 @@ use crate::connections::{ADDRESSES_PER_PEER_MAX, Connections, Listener, LocalIde
 use crate::discovery::cli::CLI_TAG;
 use crate::discovery::known_peers::{self, KnownPeers, StoredPeer};
 use crate::discovery::ticket_store::TicketProtocol;
+use crate::files::Files;
 use crate::groups::{BondLinks, Registrations, SkippedEntries};
 use crate::network::default_ports::DefaultPorts;
 use crate::network::handle::NetworkParts;
@@ -46,6 +47,7 @@ struct LocalState {
     /// The descriptors of the groups in the store.
     descriptors: Vec<(GroupId, Bytes)>,
     disk: Option<Arc<dyn Disk>>,
+    files: Option<Files>,
     peers: Vec<StoredPeer>,
 }
 
@@ -148,7 +150,7 @@ impl NetworkBuilder {
         let is_short_lived = config.tags.contains(&CLI_TAG);
         let discovery =
             discovery::start(&tasks, &connections, listeners.discovery, identity, config);
-        discovery::warn_if_isolated(&tasks, &discovery, local_discovery.is_some());
+        discovery::await_first_peer(&tasks, &discovery, local_discovery.is_some());
         if let Some(store) = state.store.clone() {
             tasks.spawn("disk watchdog", store.report_stalls(tasks.clone()));
         }
@@ -240,6 +242,7 @@ impl NetworkBuilder {
             groups,
             functions,
             store: state.store,
+            files: state.files,
             known_peers,
             tasks,
             departure_window,
@@ -343,6 +346,7 @@ impl NetworkBuilder {
                 store: None,
                 descriptors: Vec::new(),
                 disk: None,
+                files: None,
                 peers: Vec::new(),
             });
         };
@@ -350,12 +354,14 @@ impl NetworkBuilder {
         let store = Store::new(tasks, opened.storage);
         let peers = known_peers::read(&**runtime, opened.disk.clone()).await;
         config.remembered = peers.iter().map(|peer| peer.address.clone()).collect();
+        let files = Files::new(runtime.clone(), opened.disk.clone(), opened.headroom);
         Ok(LocalState {
             secret_key: opened.secret_key,
             is_key_new: is_key_new && opened.is_new,
             store: Some(store),
             descriptors,
             disk: Some(opened.disk),
+            files: Some(files),
             peers,
         })
     }

@@ -9,15 +9,27 @@ use smalti_base::sync::IgnorePoison;
 use crate::runtime::{Disk, DiskFile};
 
 #[derive(Debug, Default)]
-pub(crate) struct MemoryDisk(Mutex<BTreeMap<String, Arc<MemoryFile>>>);
+pub(crate) struct MemoryDisk {
+    files: Mutex<BTreeMap<String, Arc<MemoryFile>>>,
+    subdirectories: Mutex<BTreeMap<String, Arc<Self>>>,
+}
 
 #[derive(Debug, Default)]
 struct MemoryFile(Mutex<Vec<u8>>);
 
 impl MemoryDisk {
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<MemoryFile>>> {
-        self.0.lock().ignore_poison()
+        self.files.lock().ignore_poison()
     }
+}
+
+/// Resizes the contents of a file, and treats a lack of memory as a full disk.
+fn resize(bytes: &mut Vec<u8>, len: u64) -> io::Result<()> {
+    let len = usize::try_from(len).unwrap_or(usize::MAX);
+    let reserved = bytes.try_reserve(len.saturating_sub(bytes.len()));
+    reserved.map_err(|_| io::ErrorKind::StorageFull)?;
+    bytes.resize(len, 0);
+    Ok(())
 }
 
 impl Disk for MemoryDisk {
@@ -52,6 +64,11 @@ impl Disk for MemoryDisk {
         Ok(self.files().keys().cloned().collect())
     }
 
+    fn subdirectory(&self, name: &str) -> io::Result<Arc<dyn Disk>> {
+        let mut subdirectories = self.subdirectories.lock().ignore_poison();
+        Ok(subdirectories.entry(name.to_owned()).or_default().clone())
+    }
+
     fn describe(&self) -> String {
         "memory".to_owned()
     }
@@ -68,16 +85,15 @@ impl DiskFile for MemoryFile {
 
     fn write_at(&self, offset: u64, written: &[u8]) -> io::Result<()> {
         let mut bytes = self.0.lock().ignore_poison();
+        let len = (bytes.len() as u64).max(offset + written.len() as u64);
+        resize(&mut bytes, len)?;
         let offset = offset as usize;
-        let len = bytes.len().max(offset + written.len());
-        bytes.resize(len, 0);
         bytes[offset..offset + written.len()].copy_from_slice(written);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.lock().ignore_poison().resize(len as usize, 0);
-        Ok(())
+        resize(&mut self.0.lock().ignore_poison(), len)
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -85,6 +85,8 @@ pub(super) struct SnapshotFiles {
     completed: BTreeSet<u64>,
     /// The files to remove after the next commit.
     obsolete: Vec<u64>,
+    /// The lengths of the files that were in use when the store was opened.
+    initial_lens: BTreeMap<u64, u64>,
 }
 
 impl SnapshotFiles {
@@ -92,7 +94,13 @@ impl SnapshotFiles {
     pub(super) fn new(disk: Arc<dyn Disk>, names: &[String], used: &BTreeSet<u64>) -> Self {
         let found: BTreeSet<u64> = names.iter().filter_map(|name| number_of(name)).collect();
         let last = found.last().max(used.last());
+        // Loading a group reports the errors of its file.
+        let measure = |number: &u64| {
+            let file = disk.open(&name_of(*number)).ok()?;
+            Some((*number, file.len().ok()?))
+        };
         Self {
+            initial_lens: found.intersection(used).filter_map(measure).collect(),
             disk,
             next_number: last.map_or(0, |last| last.wrapping_add(1)),
             growing: BTreeMap::new(),
@@ -100,6 +108,11 @@ impl SnapshotFiles {
             completed: BTreeSet::new(),
             obsolete: found.difference(used).copied().collect(),
         }
+    }
+
+    /// Returns the length in bytes that the file `number` had when the store was opened.
+    pub(super) fn initial_len(&self, number: u64) -> u64 {
+        self.initial_lens.get(&number).copied().unwrap_or(0)
     }
 
     /// Cancels the removal of the files that are currently obsolete.

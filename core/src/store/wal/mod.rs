@@ -29,6 +29,7 @@ mod segments;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -46,6 +47,7 @@ use self::group::StoredGroup;
 pub(crate) use self::identity::IdentityRecord;
 use self::identity::StoredIdentity;
 use self::reserve::DiskReserve;
+pub(crate) use self::reserve::free_for_new_data;
 use self::scan::WalScan;
 use self::segments::{Location, Segments};
 use super::files::disk_error;
@@ -103,6 +105,8 @@ pub struct Wal {
     segments: Segments,
     files: SnapshotFiles,
     reserve: DiskReserve,
+    /// See [`OpenStore::headroom`].
+    headroom: Arc<AtomicU64>,
     /// The number of damaged segments that opening has found, until a verification reports them.
     unreported_damage: u64,
     groups: BTreeMap<GroupId, StoredGroup>,
@@ -215,6 +219,7 @@ impl Wal {
             segments,
             files,
             reserve,
+            headroom: Arc::default(),
             unreported_damage: damaged.len() as u64,
             changed: groups.keys().copied().collect(),
             groups,
@@ -234,6 +239,20 @@ impl Wal {
     /// Returns the groups that have data in the store.
     pub fn groups(&self) -> impl Iterator<Item = &GroupId> {
         self.groups.keys()
+    }
+
+    /// Updates [`OpenStore::headroom`]. It includes the snapshots of the groups that are not
+    /// loaded, because an application can write its files before it opens its groups.
+    fn publish_headroom(&self) {
+        let len = |group: &StoredGroup| {
+            let unloaded = group.head.snapshot_file();
+            let unloaded = unloaded.filter(|_| group.snapshot.is_none());
+            group.stored_len() + unloaded.map_or(0, |number| self.files.initial_len(number))
+        };
+        let headroom = self.groups.values().map(len).max().unwrap_or(0);
+        let staged = self.groups.values().map(StoredGroup::staged_len).sum();
+        self.headroom
+            .store(headroom.saturating_sub(staged), Ordering::Relaxed);
     }
 
     const fn check_open(&self) -> Result<(), StorageError> {
@@ -433,6 +452,7 @@ impl StorageEngine for Wal {
     }
 
     fn limits(&mut self) -> DiskLimits {
+        self.publish_headroom();
         let groups = || self.groups.values();
         let headroom = groups().map(StoredGroup::stored_len).max().unwrap_or(0);
         let staged = groups().map(StoredGroup::staged_len).sum();
@@ -460,9 +480,11 @@ impl StorageEngine for Wal {
 
 impl From<Wal> for OpenStore {
     fn from(wal: Wal) -> Self {
+        wal.publish_headroom();
         Self {
             secret_key: wal.secret_key(),
             disk: wal.disk.clone(),
+            headroom: wal.headroom.clone(),
             is_new: wal.is_new,
             storage: Box::new(wal),
         }

@@ -12,6 +12,22 @@ use crate::runtime::Disk;
 /// The maximum size of the reserve in bytes.
 const RESERVE_MAX: u64 = 256 << 20;
 
+/// Returns the size of the reserve on a volume of `capacity` bytes.
+fn reserve_len(capacity: u64) -> u64 {
+    (capacity / 8).min(RESERVE_MAX)
+}
+
+/// Returns the step that provides hysteresis, and limits how often the groups are notified.
+fn step_len(reserve: u64) -> u64 {
+    (reserve / 8).max(1)
+}
+
+/// Returns the number of free bytes with which a node accepts new data, even if it was full before.
+pub(crate) fn free_for_new_data(capacity: u64, headroom: u64) -> u64 {
+    let reserve = reserve_len(capacity);
+    headroom.saturating_add(reserve + step_len(reserve))
+}
+
 /// The reserve of a data directory.
 pub(super) struct DiskReserve {
     disk: Arc<dyn Disk>,
@@ -37,12 +53,11 @@ impl DiskReserve {
             }
             Err(_) => return self.limits,
         };
-        let reserve = (space.capacity / 8).min(RESERVE_MAX);
+        let reserve = reserve_len(space.capacity);
         // The headroom exists for these snapshots, so they must not cause commands to be rejected.
         let free = space.free.saturating_add(staged.min(headroom));
         let spare = free.saturating_sub(headroom);
-        // The step provides hysteresis, and limits how often the groups are notified.
-        let step = (reserve / 8).max(1);
+        let step = step_len(reserve);
         let margin = |level| step * u64::from(self.limits.level >= level);
         let level = if space.free < reserve / 2 + margin(DiskLevel::Exhausted) {
             DiskLevel::Exhausted
