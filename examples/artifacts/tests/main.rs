@@ -1,0 +1,4 @@
+//! Tests of the server and the client, as processes and in the simulator.
+
+mod processes;
+mod simulated;
