@@ -163,7 +163,7 @@ impl CollectionType {
     }
 
     fn new_state(self, groups: &Groups) -> Arc<ReplicaShared> {
-        let spawner = groups.context().tasks.runtime().clone();
+        let spawner = groups.tasks().runtime().clone();
         Arc::new(ReplicaShared::new((self.new_machine)(), spawner))
     }
 
