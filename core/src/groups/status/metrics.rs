@@ -49,7 +49,7 @@ pub struct GroupMetrics {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DiskMetrics {
-    /// The total size of the files in bytes.
+    /// The total size of the files in bytes, without the application's [own](crate::files).
     pub used: u64,
     /// The size of the volume and its free space, if the platform reports them.
     pub space: Option<DiskSpace>,
