@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::SECOND;
 use super::setup::Service;
 
-/// The longest duration of an operation that nothing disturbs, which is ten round trips.
-const UNAFFECTED: Duration = Duration::from_millis(300);
+/// The longest duration of an operation that nothing disturbs. It suffices for a new connection,
+/// but not for the detection of a failure.
+const UNAFFECTED: Duration = Duration::from_millis(500);
 /// The longest duration of an operation while servers start or stop.
 const PLANNED: Duration = SECOND;
 /// The time after a crash by which all operations have resumed.
@@ -155,9 +156,9 @@ mod tests {
         for (parties, began, millis) in [
             (Parties::Leader(Service::Map), 11, 13_000),
             (Parties::AnyServer, 11, 13_000),
-            (Parties::AnyServer, 14, 14_300),
-            (Parties::Leader(Service::Log), 11, 11_300),
-            (Parties::Anchor, 11, 11_300),
+            (Parties::AnyServer, 14, 14_500),
+            (Parties::Leader(Service::Log), 11, 11_500),
+            (Parties::Anchor, 11, 11_500),
         ] {
             let (deadline, _) = after_a_crash().of(operation(parties, began), 20 * SECOND);
             assert_eq!(deadline.as_millis(), millis, "{parties:?} at {began} s");

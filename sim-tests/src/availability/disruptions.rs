@@ -9,7 +9,7 @@ use smalti_sim::{Control, NotReady};
 
 use super::deadlines::ServerFailure;
 use super::run::{AvailabilityRun, LoadState};
-use super::setup::{Disruption, NodeFault, Victim};
+use super::setup::{Disruption, NodeFault, Service, Victim};
 use super::{ANCHOR, CLIENTS, SECOND, SERVERS, VISITOR};
 use crate::system::pick;
 
@@ -45,7 +45,7 @@ impl Disruptor {
         control.sleep(SECOND).await;
         run.load.set(LoadState::Running);
         for disruption in &run.setup.disruptions {
-            let calm = between(rng, Duration::ZERO, 2 * run.setup.pace);
+            let calm = between(rng, Duration::ZERO, run.setup.pace);
             control.sleep(calm).await;
             control.note(&format!("{disruption:?}"));
             let hits_visitor = matches!(
@@ -71,8 +71,10 @@ impl Disruptor {
         }
         control.sleep(SECOND + run.setup.pace / 2).await;
         run.load.set(LoadState::Over);
-        // Each process checks its lease when its next request is due.
-        control.sleep(run.setup.pace).await;
+        if run.setup.uses(Service::Leases) {
+            // Each process checks its lease when its next request is due.
+            control.sleep(run.setup.pace).await;
+        }
         let deadline = control.elapsed() + DRAIN_LIMIT;
         let is_over = || run.pending().is_empty() || control.elapsed() >= deadline;
         control.wait_until(is_over).await;

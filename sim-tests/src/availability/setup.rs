@@ -76,28 +76,30 @@ impl AvailabilitySetup {
         let mut services = Vec::new();
         while services.is_empty() {
             let all = [Service::Map, Service::Log, Service::Leases, Service::Calls];
-            services.extend(all.into_iter().filter(|_| chance(rng, 350_000)));
+            services.extend(all.into_iter().filter(|_| chance(rng, 250_000)));
         }
         let jittered = Latency {
-            min: LATENCY_MAX / 15,
-            mean: LATENCY_MAX / 2,
+            min: LATENCY_MAX / 3,
+            mean: LATENCY_MAX * 2 / 3,
             max: LATENCY_MAX,
         };
         let [near, far] = [LATENCY_MAX / 15, LATENCY_MAX].map(Latency::constant);
+        let has_groups = services != [Service::Calls];
         let lists_servers = chance(rng, 300_000);
-        let count = 1 + below(rng, 2);
+        let count = 1 + u32::from(chance(rng, 250_000));
         let disruptions = (0..count).map(|_| Disruption::random(rng, lists_servers));
         Self {
             seed,
             disruptions: disruptions.collect(),
-            servers: servers.unwrap_or(pick(rng, &[3, 3, 3, 3, 3, 4, 5, 7])),
+            servers: servers.unwrap_or(pick(rng, &[3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 7])),
             is_durable: chance(rng, 600_000),
-            latency: pick(rng, &[near, jittered, far, far]),
+            latency: pick(rng, &[near, jittered, jittered, far, far, far, far, far]),
             lists_servers,
             has_fixed_addresses: chance(rng, 300_000),
-            shares_dns_cache: chance(rng, 250_000),
-            probe_period: pick(rng, &[SECOND / 10, SECOND]),
-            pace: pick(rng, &[SECOND / 4, SECOND, SECOND, 6 * SECOND]),
+            // An update then waits for the TTL, which is expensive with groups.
+            shares_dns_cache: chance(rng, if has_groups { 50_000 } else { 300_000 }),
+            probe_period: pick(rng, &[SECOND / 5, SECOND]),
+            pace: pick(rng, &[SECOND / 2, SECOND, 2 * SECOND, 6 * SECOND]),
             services,
         }
     }
@@ -110,14 +112,14 @@ impl AvailabilitySetup {
 impl Disruption {
     fn random(rng: &mut ChaCha8Rng, lists_servers: bool) -> Self {
         use NodeFault::{Crash, LossyPaths, Partition, Pause, SlowCpu};
-        let lasts = pick(rng, &[SECOND, 6 * SECOND, 15 * SECOND]);
+        let lasts = pick(rng, &[SECOND, 5 * SECOND, 5 * SECOND, 15 * SECOND]);
         let lasts = between(rng, Duration::ZERO, lasts);
         let (victim, faults): (_, &[_]) = match below(rng, 12) {
             // New servers could not find each other if all listed servers were replaced.
             0 if !lists_servers => return Self::SurgeUpdate,
             1 if !lists_servers => return Self::BlueGreenUpdate,
             0..=3 => return Self::RollingRestart,
-            4 | 5 => return Self::Scale(pick(rng, &[3, 3, 4, 5, 7])),
+            4 | 5 => return Self::Scale(pick(rng, &[3, 4, 5, 5, 7])),
             // The other nodes cannot tell a pause or a partition from a crash.
             6 | 7 => (Victim::Leader, &[Crash, Crash, Crash, Pause, Partition]),
             8 | 9 => (Victim::AnyServer, &[Crash, Crash, Crash, Pause, Partition]),
