@@ -64,7 +64,7 @@ pub trait FunctionDef {
 ///
 /// | Option | Effect |
 /// | --- | --- |
-/// | `idempotent` | If a handler fails before its first reply, the call is retried on another one. |
+/// | `idempotent` | If a handler fails before its first reply, the call is retried elsewhere. |
 /// | `require_ticket: V` | Callers and handlers need a ticket. |
 /// | `caller require_ticket: V` | Only callers need a ticket. |
 /// | `handler require_ticket: V` | Only handlers need a ticket. |

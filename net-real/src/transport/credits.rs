@@ -6,7 +6,7 @@
 //! stream. A peer that ignores the credits is still limited by the receive window of the
 //! connection, which quinn enforces.
 //!
-//! The same stream carries the reports of an end that is blocked by the [`StreamLimit`].
+//! The credit stream also carries the reports of an end that is blocked by the [`StreamLimit`].
 //!
 //! The credit stream and its tasks are created on first use, so a connection that carries only a
 //! few short streams does not pay for them.

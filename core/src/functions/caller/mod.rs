@@ -97,9 +97,9 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// Returns a caller whose streamed calls last as long as their replies keep arriving.
     ///
     /// The usual [timeout](Self::with_timeout) then covers only the first reply, and `limit` covers
-    /// each later wait in [`Replies::recv`], including the transfer of that reply. The time in which
-    /// the application processes a reply does not count. The whole call is limited to 24 h, or by
-    /// [`within`](Self::within). By default, all replies must arrive within the usual timeout.
+    /// each later wait in [`Replies::recv`], including the transfer of that reply. The time in
+    /// which the application processes a reply does not count. The whole call is limited to 24 h,
+    /// or by [`within`](Self::within). By default, all replies must arrive within the timeout.
     ///
     /// If either timeout expires, the call is cancelled with [`CallError::TimedOut`], even if it
     /// was still queued at its handler. The stream of an [idempotent](CallerBuilder::idempotent)
