@@ -389,6 +389,7 @@ fn files_are_not_part_of_a_group() {
         sleep(11 * SECOND).await;
         let disk = boot.network.metrics().read().disk;
         assert_eq!(disk.map(|disk| disk.damage_found), Some(0));
+        map.delete().await?;
         boot.network.groups().forget(group).await?;
         assert_eq!(boot.files.read("snapshot-0").await?, secret.as_bytes());
         Ok(())
