@@ -143,7 +143,7 @@ classify! {
         Self::DiskFull(_) => LimitExceeded,
         Self::ReadOnly(_) => PermissionDenied,
         Self::Conflict { .. } | Self::NotLeader(_) => FailedPrecondition,
-        Self::TimedOut(_) => TimedOut,
+        Self::TimedOut(_) | Self::Contended { .. } => TimedOut,
         Self::Stopped { .. } => Stopped,
         Self::Unknown | Self::Discarded { .. } | Self::NotEnoughVoters(_) => Unavailable,
         Self::OutputLost | Self::UnencodableOutput(_) => ResultLost,

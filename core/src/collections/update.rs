@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
@@ -29,10 +29,20 @@ type Updated<V> = Result<Executed<Option<V>>, CommandError<()>>;
 struct QueuedUpdate<V> {
     apply: Box<dyn FnMut(Option<V>) -> Option<V> + Send>,
     ttl: Option<Duration>,
-    /// Whether a command that may apply the update has been submitted.
-    is_submitted: Arc<AtomicBool>,
+    progress: Arc<UpdateProgress>,
     /// Receives the result, or the panic of `apply`.
     reply: oneshot::Sender<std::thread::Result<Updated<V>>>,
+}
+
+/// The state that an update's caller shares with the task of its key.
+#[derive(Default)]
+struct UpdateProgress {
+    /// Whether a command that may apply the update has been submitted.
+    is_submitted: AtomicBool,
+    /// The number of attempts that have found another value than they expected.
+    lost_attempts: AtomicU32,
+    /// Whether the command timeout has expired, so that the current attempt is the last one.
+    is_overdue: AtomicBool,
 }
 
 /// The new updates of each key that has a task.
@@ -56,15 +66,19 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// The concurrent updates of one key through this handle and its clones are applied in order,
     /// and share one compare-and-exchange. If the stored bytes have changed in the meantime,
     /// `update` is called again with the current value. It must therefore have no side effects, and
-    /// must not block. If several nodes keep updating one key, those that are far from the leader
-    /// can time out.
+    /// must not block.
+    ///
+    /// Different handles do not take turns. If other writers keep changing the key, a node that is
+    /// farther from the leader than they are can lose every attempt.
     ///
     /// # Errors
     /// The update may have been applied unless the error
     /// [is a rejection](CommandError::may_have_applied). Updates that were combined have the same
     /// error.
-    /// - [`CommandError::TimedOut`] or [`CommandError::Unknown`] after the command timeout, also if
-    ///   other writes keep changing the value.
+    /// - [`CommandError::Contended`] if other writers have won every attempt until the command
+    ///   timeout. The call waits for the outcome of its last attempt, for at most another timeout.
+    /// - [`CommandError::TimedOut`] or [`CommandError::Unknown`] if the group does not respond in
+    ///   time.
     /// - [`CommandError::TooLong`] if the old and the new value together exceed 8 MiB.
     /// - [`CommandError::Unencodable`] if the key or the new value cannot be stored, or if this
     ///   node cannot decode the current value.
@@ -143,12 +157,12 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
         // The barrier is dropped after `result`, which closes the reply.
         let barrier = SubmitBarrier(&queues);
         let commands = &self.access.access.commands;
-        let (reply, result) = oneshot::channel();
-        let is_submitted = Arc::new(AtomicBool::new(false));
+        let (reply, mut result) = oneshot::channel();
+        let progress = Arc::new(UpdateProgress::default());
         let update = QueuedUpdate {
             apply,
             ttl,
-            is_submitted: is_submitted.clone(),
+            progress: progress.clone(),
             reply,
         };
         let is_first = {
@@ -165,14 +179,21 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
             };
             commands.tasks.spawn("update a key", updater.run());
         }
-        let result = commands
-            .tasks
-            .timeout(commands.command_timeout, "update", result)
-            .await;
+        let tasks = &commands.tasks;
+        let timeout = commands.command_timeout;
+        let mut outcome = tasks.timeout(timeout, "update", &mut result).await;
+        // A contended update almost always has an attempt in flight. Without the outcome of that
+        // attempt, the error could only be `Unknown`.
+        if outcome.is_none() && progress.lost_attempts.load(Ordering::SeqCst) > 0 {
+            progress.is_overdue.store(true, Ordering::SeqCst);
+            outcome = tasks.timeout(timeout, "update", &mut result).await;
+        }
+        drop(result);
         drop(barrier);
-        match result {
+        let is_submitted = progress.is_submitted.load(Ordering::SeqCst);
+        match outcome {
             Some(Ok(result)) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-            None if !is_submitted.load(Ordering::SeqCst) => Err(CommandError::TimedOut(())),
+            None if !is_submitted => Err(CommandError::TimedOut(())),
             // The update is in flight, or the node has shut down.
             None | Some(Err(_)) => Err(CommandError::Unknown),
         }
@@ -320,6 +341,7 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
             }
             Ok(Err(actual)) => {
                 set_submitted(updates, false);
+                record_lost_attempt(updates);
                 Ok(actual.output)
             }
             Err(WriteError::Command(error)) => Err(error.map(drop)),
@@ -329,9 +351,23 @@ impl<K: Key, V: Value> KeyUpdater<K, V> {
 }
 
 fn set_submitted<V>(updates: &[QueuedUpdate<V>], is_submitted: bool) {
-    updates
-        .iter()
-        .for_each(|it| it.is_submitted.store(is_submitted, Ordering::SeqCst));
+    for QueuedUpdate { progress, .. } in updates {
+        progress.is_submitted.store(is_submitted, Ordering::SeqCst);
+    }
+}
+
+/// Counts an attempt that another writer has won, and ends the updates that have no time left.
+fn record_lost_attempt<V>(updates: &mut Vec<QueuedUpdate<V>>) {
+    for update in std::mem::take(updates) {
+        let progress = &update.progress;
+        let attempts = progress.lost_attempts.fetch_add(1, Ordering::SeqCst) + 1;
+        if progress.is_overdue.load(Ordering::SeqCst) {
+            let command = ();
+            update.end(Err(CommandError::Contended { command, attempts }));
+        } else {
+            updates.push(update);
+        }
+    }
 }
 
 fn encode<V: Value>(value: &V) -> Result<Bytes, CommandError<()>> {

@@ -167,6 +167,17 @@ pub enum CommandError<C> {
         /// The affected value.
         value: UnknownFields,
     },
+    /// Other writers have changed the data between the read and the write of every attempt, until
+    /// the command timeout expired. The write was not applied, and never will be.
+    ///
+    /// The writer that is nearest to the leader usually wins such a race. Send the competing writes
+    /// to one node, or spread them over more keys.
+    Contended {
+        /// The command.
+        command: C,
+        /// The number of attempts that were lost.
+        attempts: u32,
+    },
 }
 
 impl CommandError<()> {
@@ -213,6 +224,7 @@ impl<C> CommandError<C> {
             | Self::Discarded { command, .. }
             | Self::Stopped { command, .. }
             | Self::UnknownFields { command, .. }
+            | Self::Contended { command, .. }
             | Self::Refused(command) => Some(command),
             Self::Unknown
             | Self::OutputLost
@@ -271,6 +283,10 @@ impl<C> CommandError<C> {
             Self::OutputLost => CommandError::OutputLost,
             Self::Undecodable(error) => CommandError::Undecodable(error),
             Self::UnencodableOutput(reason) => CommandError::UnencodableOutput(reason),
+            Self::Contended { command, attempts } => CommandError::Contended {
+                command: change(command),
+                attempts,
+            },
             Self::UnknownFields { command, value } => CommandError::UnknownFields {
                 command: change(command),
                 value,
@@ -341,6 +357,11 @@ impl<C> fmt::Display for CommandError<C> {
             Self::OutputLost => {
                 f.write_str("the command was applied, but its output is no longer retained")
             }
+            Self::Contended { attempts, .. } => write!(
+                f,
+                "the write was not applied: it lost all {attempts} attempts to other writers of \
+                 the same keys; send these writes to one node, or spread them over more keys"
+            ),
             Self::UnknownFields { value, .. } => write!(f, "{value}"),
             Self::UnencodableOutput(reason) => write!(
                 f,

@@ -118,7 +118,7 @@ async fn swap_by_update<A>(
     });
     // A retry with a known value proves no competing write.
     let is_contended = |error: &CommandError<()>| {
-        matches!(error, CommandError::TimedOut(()) | CommandError::Unknown)
+        matches!(error, CommandError::Contended { .. })
             && BTreeSet::from_iter(seen.try_iter()).len() > 1
     };
     actor.request(UPDATE, update, is_contended).await

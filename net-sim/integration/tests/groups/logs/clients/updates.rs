@@ -2,11 +2,13 @@
 
 #![expect(clippy::disallowed_types, reason = "applications use hash collections")]
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
 
 use futures_util::future::{join, join_all};
+use smalti_core::ErrorKind;
 use smalti_core::collections::Map;
-use smalti_core::groups::ConsensusConfig;
+use smalti_core::groups::{CommandError, ConsensusConfig};
 use smalti_sim::faults::LinkFaults;
 use smalti_sim::{sleep, timeout};
 
@@ -147,6 +149,43 @@ fn a_queued_update_fails_after_one_command_timeout() {
         let (first, second) = join(update(SECOND / 10), update(SECOND)).await;
         assert!(first.is_err() && second.is_err());
         assert!(cluster.now() - began < 32 * SECOND);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_distant_client_learns_that_it_has_lost_to_other_writers() {
+    run(3, async |cluster| {
+        let [near, ..] = &open_prices(cluster).await;
+        let distant = prices_client(cluster).await;
+        let path = LinkFaults::constant(SECOND / 2);
+        cluster.control().path(OUTSIDER, MEMBERS, path);
+        let has_ended = Cell::new(false);
+        let compete = async {
+            let mut count = 0;
+            while !has_ended.get() {
+                count += 1;
+                near.insert("hits".into(), count).await.unwrap();
+                sleep(SECOND / 4).await;
+            }
+            count
+        };
+        let began = cluster.now();
+        let update = async {
+            let result = distant.update("hits".into(), |_| Some(u64::MAX)).await;
+            has_ended.set(true);
+            result.unwrap_err()
+        };
+        let (count, error) = join(compete, update).await;
+        assert!(
+            matches!(error, CommandError::Contended { attempts: 10.., .. }),
+            "{error}"
+        );
+        assert!(error.kind() == ErrorKind::TimedOut && error.is_retryable());
+        assert!((29 * SECOND..34 * SECOND).contains(&(cluster.now() - began)));
+        sleep(5 * SECOND).await;
+        let retried = distant.update("hits".into(), increment).await?;
+        assert_eq!(retried.output, Some(count + 1));
         Ok(())
     });
 }
