@@ -111,15 +111,6 @@ impl<E: Clone + Send + 'static> WeakEventSender<E> {
 }
 
 impl<E: Clone + Send + 'static> Events<E> {
-    /// Subscribes to the future events of a group.
-    pub(crate) fn new(sender: &broadcast::WeakSender<E>) -> Self {
-        let receiver = match sender.upgrade() {
-            Some(sender) => sender.subscribe(),
-            None => broadcast::channel(1).1,
-        };
-        Self(ReusableBoxFuture::new(receive(receiver)))
-    }
-
     /// Waits for the next event. Returns `None` once the source has stopped on this node.
     ///
     /// # Errors

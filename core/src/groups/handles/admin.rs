@@ -130,7 +130,7 @@ impl GroupAdmin {
     /// ```
     #[must_use]
     pub fn events(&self) -> Events<GroupEvent> {
-        Events::new(&self.opened.notices)
+        self.opened.notices.subscribe()
     }
 
     /// Removes and returns this node's generation changes, oldest first, with the discarded states.

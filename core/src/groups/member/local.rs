@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 use smalti_base::id::GroupId;
 use smalti_base::time::Instant;
 use smalti_consensus::config::Storage;
-use tokio::sync::broadcast;
 
 use super::commands::{COMMAND_TIMEOUT, CommandQueue, CommandSender};
 use super::inbox::MemberInbox;
@@ -16,6 +15,7 @@ use crate::groups::status::event::GroupEvent;
 use crate::groups::supervisor::MemberSettings;
 use crate::meters::GroupMeter;
 use crate::store::events::reader::EventStore;
+use crate::task::events::WeakEventSender;
 use crate::watch;
 
 /// A member that runs on this node. The node's table, the worker and the handles share the record.
@@ -27,7 +27,7 @@ pub(crate) struct LocalMember {
     pub(in crate::groups) inbox: MemberInbox,
     pub(crate) storage: GroupStorage,
     pub(in crate::groups) meter: GroupMeter,
-    pub(in crate::groups) notices: broadcast::WeakSender<GroupEvent>,
+    pub(in crate::groups) notices: WeakEventSender<GroupEvent>,
     pub(in crate::groups) ended: watch::Sender<bool>,
     /// The retained events, once the worker has started.
     pub(crate) event_store: OnceLock<Arc<EventStore>>,

@@ -13,7 +13,7 @@ use smalti_consensus::group::GroupMachine;
 use smalti_consensus::ids::{LocalName, NodeName};
 use smalti_consensus::keys::WriteAccess;
 use smalti_consensus::storage::{Damage, InstallError, Recovered, RestoreError, StorageError};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 
 use super::interest::Interest;
 use super::options::{JoinOptions, LocalReplica};
@@ -39,7 +39,7 @@ use crate::store::events::budget::EventBudget;
 use crate::store::events::reader::EventStore;
 use crate::store::events::writer::EventWriter;
 use crate::store::{GroupStore, retry_briefly};
-use crate::task::events::BACKLOG;
+use crate::task::events::{BACKLOG, EventSender};
 use crate::tickets::Gate;
 use crate::watch;
 
@@ -110,7 +110,7 @@ impl JoinOptions {
         replica: LocalReplica,
     ) -> Result<(Arc<LocalMember>, MemberData), Error> {
         let (sender, events) = mpsc::unbounded_channel();
-        let notices = broadcast::channel(BACKLOG).0;
+        let notices = EventSender::new(BACKLOG);
         let guard = self.register(group, access, settings, sender, &notices);
         let member = guard.member.clone();
         if self.joiner == Joiner::Application && member.settings.contents.is_some() {
@@ -184,7 +184,7 @@ impl JoinOptions {
         access: WriteAccess,
         settings: Arc<MemberSettings>,
         events: mpsc::UnboundedSender<Event>,
-        notices: &broadcast::Sender<GroupEvent>,
+        notices: &EventSender<GroupEvent>,
     ) -> EntryGuard {
         let node = self.table.context();
         let name = settings.name.clone();

@@ -29,7 +29,7 @@ use smalti_consensus::group::{DepartedMember, GroupMachine};
 use smalti_consensus::ids::{Index, Version};
 use smalti_consensus::messages::Envelope;
 use smalti_consensus::storage::{StorageError, Write};
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::mpsc;
 
 use self::announcement::Announcement;
 use self::jobs::Jobs;
@@ -55,6 +55,7 @@ use crate::observer::{self, Span};
 use crate::runtime::{BoxFuture, Disk};
 use crate::store::GroupStore;
 use crate::store::events::writer::EventWriter;
+use crate::task::events::EventSender;
 use crate::task::timer::Timer;
 use crate::task::warn_limited;
 
@@ -74,7 +75,7 @@ pub(super) struct GroupWorkerParts {
     pub(super) store: Option<GroupStore>,
     pub(super) data_dir: Option<Arc<dyn Disk>>,
     pub(super) outputs: EventWriter,
-    pub(super) notices: broadcast::Sender<GroupEvent>,
+    pub(super) notices: EventSender<GroupEvent>,
     pub(super) announcement: Announcement,
     pub(super) data: MemberData,
     /// The node's incarnation in the group after it has left permanently.
@@ -797,7 +798,6 @@ impl GroupWorker {
     }
 
     fn notice(&self, notice: GroupEvent) {
-        // Fails only if there is no subscriber.
-        let _ = self.parts.notices.send(notice);
+        self.parts.notices.send(notice);
     }
 }
