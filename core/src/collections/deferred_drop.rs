@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
     use crate::collections::kinds::{Batch, Map};
-    use crate::collections::member::{CollectionMember, ReplicaShared};
+    use crate::collections::replica::{CollectionReplica, ReplicaShared};
     use crate::runtime::{BlockingWork, BoxFuture};
 
     /// A value that counts its drops on this thread.
@@ -100,7 +100,7 @@ mod tests {
         }
     }
 
-    fn apply_in_job(member: &mut CollectionMember, batch: &Batch<Values>) {
+    fn apply_in_job(member: &mut CollectionReplica, batch: &Batch<Values>) {
         let mut command = BytesMut::new();
         batch.operations.command(0, None).encode(&mut command);
         member.prepare_for_job();
@@ -118,7 +118,7 @@ mod tests {
     fn deferred_drops(len: u32) -> u32 {
         let queued = Arc::new(QueuedWork::default());
         let shared = ReplicaShared::new(CollectionMachine::new::<Values>(), queued.clone());
-        let mut member = CollectionMember::new("map", Arc::new(shared));
+        let mut member = CollectionReplica::new("map", Arc::new(shared));
         let run_queued = || {
             let queued = std::mem::take(&mut *queued.0.lock().expect("no work has panicked"));
             queued.into_iter().for_each(|work| work()());

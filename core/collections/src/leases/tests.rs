@@ -526,7 +526,7 @@ fn the_end_of_a_session_costs_its_claims_but_a_renewal_does_not() {
             renewal,
             ..table::Header::default()
         };
-        LeaseOperation::Update(table::Update { header, requests })
+        LeaseOperation::Update(Update { header, requests })
     };
     let requests = (0..10_000).map(|key: u32| LeaseRequest {
         id: key.into(),

@@ -9,9 +9,11 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use smalti_base::id::{Digest, UniqueId};
 use smalti_base::text::{DisplayText, Name};
+use smalti_base::time::Duration;
 use smalti_base::value;
 use smalti_consensus::application::{
-    ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState, StateDigest,
+    ApplyBudget, ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
+    StateDigest,
 };
 use smalti_consensus::ids::{Index, Position, Version};
 use smalti_consensus::storage::{CHUNK_LEN, ChunkReader, RestoreError};
@@ -98,6 +100,14 @@ impl GuardedState {
         if let Some(Some(refusal)) = guard(&self.failed, || self.state.refusal()) {
             // The cell is still empty, because `guard` runs no code once a failure is recorded.
             let _ = self.failed.set(refusal.into());
+        }
+    }
+
+    /// Runs an estimate. Its panic does not stop the state, because an operator may have skipped
+    /// the entry. Otherwise, applying the entry panics too, and reports its position.
+    fn charge(&self, budget: &mut ApplyBudget, estimate: impl FnOnce(&mut ApplyBudget)) {
+        if self.failed().is_none() && catch_unwind(AssertUnwindSafe(|| estimate(budget))).is_err() {
+            budget.exceed();
         }
     }
 
@@ -207,6 +217,16 @@ impl ReplicatedState for GuardedState {
         }
     }
 
+    fn charge_commands(&self, commands: &mut dyn Iterator<Item = &[u8]>, budget: &mut ApplyBudget) {
+        self.charge(budget, |budget| {
+            self.state.charge_commands(commands, budget)
+        });
+    }
+
+    fn charge_timers(&self, elapsed: Duration, budget: &mut ApplyBudget) {
+        self.charge(budget, |budget| self.state.charge_timers(elapsed, budget));
+    }
+
     fn freeze(&self) -> Box<dyn FrozenState> {
         let snapshot = guard(&self.failed, || FrozenSnapshot {
             state: self.state.freeze(),
@@ -272,6 +292,10 @@ impl ReplicatedState for GuardedState {
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
         self.state.adds_data()
+    }
+
+    fn needed_release(&self) -> fn(&[u8]) -> u16 {
+        self.state.needed_release()
     }
 
     fn set_cache_limit(&mut self, bytes: u64) {

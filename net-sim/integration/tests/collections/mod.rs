@@ -14,6 +14,8 @@ mod ttl;
 #[cfg(feature = "long")]
 mod conditions;
 #[cfg(feature = "long")]
+mod costly;
+#[cfg(feature = "long")]
 mod deleting;
 #[cfg(feature = "long")]
 mod large_state;
