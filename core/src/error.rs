@@ -38,7 +38,7 @@ classify! {
         Self::InvalidSetting(_) | Self::ForeignPosition | Self::UnsupportedStart | Self::UnsupportedFilter | Self::InvalidOffset { .. } => InvalidInput,
         Self::NotRetained { .. } | Self::Missed { .. } => LimitExceeded,
         Self::Damaged { .. } => Io,
-        Self::Undecodable { .. } => Incompatible,
+        Self::Undecodable { .. } | Self::RulesTooOld => Incompatible,
     } applied if |error| match error {
         Self::Open(error) => error.may_have_applied(),
         Self::Command(error) => error.may_have_applied(),
@@ -207,6 +207,7 @@ classify! {
         | Self::MissingTicket
         | Self::CannotCheckTickets
         | Self::ReadOnly => PermissionDenied,
+        Self::RulesTooOld => Incompatible,
         Self::NotAMember
         | Self::CopyInUse
         | Self::NotLeader

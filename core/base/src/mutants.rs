@@ -414,6 +414,7 @@ mutants! {
     UnreceivedDeliveryCounted: "a delivery that the application never received is not an attempt",
     CancelledDeliveryKept: "the messages of a cancelled request return to the consumer group",
     ShutdownCountsNoAttempt: "a received delivery counts as an attempt if its node shuts down",
+    LogReleaseIgnored: "a log refuses an operation that the active rules lack",
     DeliveryOutlivesSession: "the deliveries of an expired session return to the consumer group",
     SuspectsDeliveredTogether: "a node holds only one message that has lost many deliveries",
     RetryWithoutBackoff: "a failed message is delivered again only after a delay",

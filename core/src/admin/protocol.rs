@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, DuplexStream};
 use super::inspection::Report;
 use crate::connections::link::{Access, Link, LinkSender, Protocol};
 use crate::connections::{Connections, LinkError};
-use crate::groups::{BackupError, Operation, OperationRefused};
+use crate::groups::{BackupError, ConsumerGroupChange, Operation, OperationRefused};
 use crate::task::Tasks;
 
 /// The maximum number of backup bytes in one message.
@@ -39,6 +39,15 @@ impl Protocol for AdminProtocol {
     fn since(message: &AdminMessage) -> WireVersion {
         match message {
             AdminMessage::Report(Report::Diverged(..)) => WireVersion::V18,
+            AdminMessage::Request(Request {
+                command:
+                    Command::Operate(Operation::ConsumerGroup {
+                        change: ConsumerGroupChange::UnsetMaxDeliveries,
+                        ..
+                    }),
+                ..
+            })
+            | AdminMessage::Answer(Err(OperationRefused::RulesTooOld)) => WireVersion::V18,
             _ => WireVersion::V17,
         }
     }

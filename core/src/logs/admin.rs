@@ -65,6 +65,7 @@ pub(super) fn operator_command(
             LogControl::DiscardWaiting(found.ok_or(OperationRefused::UnknownKey)?.clone())
         }
         ConsumerGroupChange::Delete => LogControl::Delete,
+        ConsumerGroupChange::UnsetMaxDeliveries => LogControl::UnsetMaxDeliveries,
         ConsumerGroupChange::RejectPending { offset } if state.is_pending(&name, offset) => {
             LogControl::RejectPending(offset)
         }

@@ -89,6 +89,12 @@ pub enum LogError {
         /// The cause.
         error: DecodeError,
     },
+    /// The operation needs newer rules, which the log could not adopt. It had no effect.
+    #[error(
+        "the log cannot use rules release 4 yet; upgrade all of its members from 0.1.0, connect all \
+         voters, and retry"
+    )]
+    RulesTooOld,
 }
 
 impl LogError {

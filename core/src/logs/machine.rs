@@ -14,8 +14,8 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
 use smalti_base::{mutant, wire};
 use smalti_collections::log::{
-    Appended, Deduplication, IdHash, LogControl, LogRefusal, LogState, MessageKey, WorkerCommand,
-    WorkerReply, key_prefix,
+    Appended, Deduplication, IdHash, LogControl, LogRefusal, LogState, MessageKey, NAME_LEN_MAX,
+    WorkerCommand, WorkerReply, key_prefix,
 };
 use smalti_consensus::application::{
     ApplyBudget, ApplyContext, ChunkStream, FrozenState, OutputsBuilder, ReplicatedState,
@@ -78,8 +78,17 @@ impl LogOperation {
                 LogControl::DropDeadLetters(_) => "drop_dead_letters",
                 LogControl::RejectPending(_) => "reject_pending",
                 LogControl::Move(_) => "move_consumer_group",
+                LogControl::UnsetMaxDeliveries => "unset_max_deliveries",
             },
             Self::Work(_) => "update_workers",
+        }
+    }
+
+    /// Returns the release of the group's rules that the operation needs.
+    const fn release(&self) -> u16 {
+        match self {
+            Self::Control(_, control) => control.release(),
+            Self::Append { .. } | Self::Work(_) => 0,
         }
     }
 }
@@ -247,7 +256,10 @@ impl ReplicatedState for LogMachine {
         outputs: &mut OutputsBuilder,
     ) {
         for mut bytes in commands {
-            let Ok(operation) = wire::take(&mut bytes) else {
+            // Safety: a member of an earlier release cannot decode the operation, and refuses it.
+            let is_known =
+                |it: &LogOperation| it.release() <= context.release || mutant!(LogReleaseIgnored);
+            let Some(operation) = wire::take(&mut bytes).ok().filter(is_known) else {
                 push_refusal(outputs);
                 continue;
             };
@@ -307,6 +319,16 @@ impl ReplicatedState for LogMachine {
         }
     }
 
+    fn needed_release(&self) -> fn(&[u8]) -> u16 {
+        // Such operations consist of a name, so the leader need not decode large batches twice.
+        |mut command| {
+            if command.len() > 2 * NAME_LEN_MAX {
+                return 0;
+            }
+            wire::take(&mut command).map_or(0, |it: LogOperation| it.release())
+        }
+    }
+
     fn is_canonical(&self) -> bool {
         true
     }
@@ -360,7 +382,7 @@ impl FrozenState for LogSnapshot {
 
 #[cfg(test)]
 mod tests {
-    use smalti_collections::log::ProducerSequence;
+    use smalti_collections::log::{ConsumerSettings, ProducerSequence};
 
     use super::*;
 
@@ -422,6 +444,44 @@ mod tests {
                 smalti_base::Mutant::DeadLetterUsesReserve,
                 assert_only_copies_add_data,
                 "a copy adds data",
+            )],
+            |mutant| smalti_base::Mutant::enable_on_thread(Some(mutant)),
+        );
+    }
+
+    fn assert_unsetting_needs_release_4((): ()) {
+        let encode = |control| {
+            let name = "w".repeat(NAME_LEN_MAX);
+            wire::encode(&LogOperation::Control(name, control)).unwrap()
+        };
+        let mut log = LogMachine::default();
+        let settings = ConsumerSettings {
+            max_deliveries: Some(3),
+            ..ConsumerSettings::default()
+        };
+        apply(&mut log, &encode(LogControl::Join(None, settings)));
+        let before = log.freeze().to_chunks(4);
+        let unset = encode(LogControl::UnsetMaxDeliveries);
+        assert_eq!(log.needed_release()(&unset), 4);
+        let mut has_effect = |release| {
+            let mut context = ApplyContext::default();
+            context.release = release;
+            let mut commands = [&unset[..]].into_iter();
+            log.apply(context, &mut commands, &mut OutputsBuilder::default());
+            log.freeze().to_chunks(4) != before
+        };
+        assert!(!has_effect(3), "release 3 refuses the command");
+        assert!(has_effect(4));
+    }
+
+    #[test]
+    fn a_limit_is_unset_only_under_rules_that_all_members_know() {
+        assert_unsetting_needs_release_4(());
+        smalti_base::assert_noticed(
+            &[(
+                smalti_base::Mutant::LogReleaseIgnored,
+                assert_unsetting_needs_release_4,
+                "release 3 refuses the command",
             )],
             |mutant| smalti_base::Mutant::enable_on_thread(Some(mutant)),
         );

@@ -48,6 +48,7 @@ mod fetch;
 mod handle;
 mod machine;
 mod maintenance;
+mod management;
 mod message_types;
 mod outputs;
 mod service;

@@ -107,6 +107,13 @@ pub(crate) enum LogCommand {
         /// The key, as `smalti log blocking-key` and `smalti log dead-letters` print it
         key: String,
     },
+    /// Remove the limit on the deliveries of a consumer group
+    ///
+    /// Failed attempts are unlimited again, and only ten lost deliveries make a dead letter. A
+    /// worker that joins with `with_max_deliveries` sets the limit again.
+    ///
+    /// Example: smalti log unset-max-deliveries log:orders billing
+    UnsetMaxDeliveries(ConsumerGroupSelection),
     /// Delete a consumer group with its dead letters
     ///
     /// Example: smalti log delete-consumer-group log:orders billing
@@ -179,6 +186,7 @@ impl LogCommand {
             Self::Reject { of, offset } => of.with(ConsumerGroupAction::Reject(offset)),
             Self::Move { of, offset } => of.with(ConsumerGroupAction::Move(offset)),
             Self::Discard { of, key } => of.with(ConsumerGroupAction::Discard(key)),
+            Self::UnsetMaxDeliveries(of) => of.with(ConsumerGroupAction::UnsetMaxDeliveries),
             Self::DeleteConsumerGroup(of) => of.with(ConsumerGroupAction::Delete),
         };
         group::run(arguments, action).await

@@ -252,6 +252,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UnreceivedDeliveryCounted
         | Mutant::CancelledDeliveryKept
         | Mutant::ShutdownCountsNoAttempt
+        | Mutant::LogReleaseIgnored
         | Mutant::DeliveryOutlivesSession
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff

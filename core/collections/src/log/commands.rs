@@ -139,6 +139,20 @@ pub enum LogControl {
     RejectPending(u64),
     /// Makes the consumer group continue at this offset.
     Move(u64),
+    /// Restores the default rule for dead letters.
+    UnsetMaxDeliveries,
+}
+
+impl LogControl {
+    /// Returns the release of the group's rules that has introduced the command, or zero if all
+    /// releases have it.
+    #[must_use]
+    pub const fn release(&self) -> u16 {
+        match self {
+            Self::UnsetMaxDeliveries => 4,
+            _ => 0,
+        }
+    }
 }
 
 /// The deliveries that a node returns without an acknowledgement.

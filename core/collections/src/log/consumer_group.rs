@@ -206,7 +206,7 @@ pub(super) struct ConsumerGroup {
     /// The deadline for which that timer is set.
     armed: Option<Duration>,
     pub(super) ack_timeout: Duration,
-    max_deliveries: Option<u32>,
+    pub(super) max_deliveries: Option<u32>,
     max_pending: u32,
     /// The number of times that the consumer group has been moved.
     pub(super) moves: u64,

@@ -283,6 +283,7 @@ impl LogState {
                 }
                 group.move_to(offset);
             }
+            (LogControl::UnsetMaxDeliveries, Some(group)) => group.max_deliveries = None,
         }
         self.finish(context);
         Ok(count)

@@ -99,6 +99,13 @@ pub trait ReplicatedState: Any + Send {
         |_| true
     }
 
+    /// Returns a function that determines the release of the rules that a command needs. A leader
+    /// raises the release before such a command if it can. Under an earlier release, the state must
+    /// treat the command as that release does. By default, no command needs a release.
+    fn needed_release(&self) -> fn(&[u8]) -> u16 {
+        |_| 0
+    }
+
     /// Limits the memory that the state uses for local caches, in bytes.
     fn set_cache_limit(&mut self, _bytes: u64) {}
 

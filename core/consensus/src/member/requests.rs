@@ -9,7 +9,7 @@ use super::proposals::Proposal;
 use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
 use crate::driver::{Output, ReadError, Rejection};
-use crate::entries::{Batch, Conflict, Payload, SessionOwner};
+use crate::entries::{Batch, CommandKind, Conflict, INITIAL_RELEASE, Payload, SessionOwner};
 use crate::generations::summary_for;
 use crate::ids::{Member, Run, Version};
 use crate::messages::{Merge, Message};
@@ -100,6 +100,16 @@ impl GroupMember {
             && !mutant!(node.ctx.config, MinVotersIgnored)
         {
             return;
+        }
+        if batch.commands.kind == CommandKind::Application
+            && let Some(needed) = (batch.commands.iter().flatten())
+                .map(node.needed_release)
+                .max()
+            && needed > INITIAL_RELEASE
+        {
+            let applied = self.applier.applied();
+            self.rules
+                .update(&mut node.ctx, &mut self.raft, applied, needed);
         }
         self.observe_time(now, node);
         let batch = Batch {

@@ -50,8 +50,8 @@ pub(super) struct RulesProposal {
 
 impl RulesProposal {
     /// Appends the rules of a leader, if they differ from the active rules.
-    /// `needed` is the release that the leader's next entry needs. That entry must wait until the
-    /// applied rules have its release.
+    /// `needed` is the release that the leader's next entry needs. The release may remain lower, so
+    /// that entry must either wait for the applied rules, or check them when it is applied.
     pub(super) fn update(
         &mut self,
         ctx: &mut Context,

@@ -71,6 +71,8 @@ pub(crate) struct LocalNode {
     pub(crate) topology: Topology,
     pub(crate) search: GenerationSearch,
     pub(crate) quota: DiskQuota,
+    /// See [`needed_release`](crate::application::ReplicatedState::needed_release).
+    pub(crate) needed_release: fn(&[u8]) -> u16,
     pub(crate) deletion: DeletionRequest,
     /// The claim that was last reported.
     claim: Claim,
@@ -107,6 +109,7 @@ impl LocalNode {
             topology: Topology::new(options.is_reader),
             search: GenerationSearch::new(options.checks_readiness && ctx.disk.is_persistent()),
             quota: DiskQuota::new(replica.state().adds_data()),
+            needed_release: replica.state().needed_release(),
             deletion: DeletionRequest::default(),
             claim: Claim::None,
             was_voter: false,

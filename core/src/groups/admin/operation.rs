@@ -99,6 +99,8 @@ pub enum ConsumerGroupChange {
         /// The offset of the next message to deliver.
         offset: u64,
     },
+    /// See [`unset_max_deliveries`](crate::logs::Log::unset_max_deliveries).
+    UnsetMaxDeliveries,
 }
 
 impl Operation {
@@ -213,4 +215,10 @@ pub enum OperationRefused {
     /// The command would affect only one of two generations that are in conflict.
     #[error("two generations of the group conflict; run `smalti group resolve` first")]
     InConflict,
+    /// The command needs newer rules, which the log could not adopt. It had no effect.
+    #[error(
+        "the log cannot use rules release 4 yet; upgrade all of its members from 0.1.0, connect all \
+         voters, and retry"
+    )]
+    RulesTooOld,
 }

@@ -11,6 +11,7 @@ use crate::groups::error::Stopped;
 use crate::groups::member::commands::COMMAND_TIMEOUT;
 use crate::groups::member::inbox::Event;
 use crate::groups::node::table::MemberTable;
+use crate::groups::state::codec::is_refusal;
 use crate::groups::status::RecoveryOrigin;
 use crate::runtime::oneshot;
 
@@ -51,8 +52,13 @@ pub(crate) async fn operate(
         let outcomes = outcomes.ok_or(OperationRefused::NotAMember)?.await;
         let mut result = Err(OperationRefused::NotCommitted);
         outcomes.unwrap_or_default().for_each_result(1, |ended| {
-            if matches!(ended, Some(Ok(_))) {
-                result = Ok(());
+            if let Some(Ok((_, output))) = ended {
+                let is_log_command = matches!(operation, Operation::ConsumerGroup { .. });
+                result = if is_log_command && is_refusal(output) {
+                    Err(OperationRefused::RulesTooOld)
+                } else {
+                    Ok(())
+                };
             }
         });
         return result;

@@ -56,6 +56,11 @@ pub(crate) fn push_refusal(outputs: &mut OutputsBuilder) {
     outputs.push(&[REFUSED]);
 }
 
+/// Returns whether the members have refused the command that has this reply.
+pub(in crate::groups) fn is_refusal(reply: &[u8]) -> bool {
+    reply == [REFUSED]
+}
+
 /// Decodes the reply to a command.
 pub(crate) fn decode_reply<C: CommandCodec>(reply: &[u8]) -> Result<C::Output, CommandError<()>> {
     C::decode(output_of(reply)?).map_err(CommandError::Undecodable)

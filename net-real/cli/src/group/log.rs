@@ -151,6 +151,7 @@ pub(crate) enum ConsumerGroupAction {
     Reject(u64),
     Move(u64),
     Discard(String),
+    UnsetMaxDeliveries,
     Delete,
 }
 
@@ -205,6 +206,12 @@ pub(super) fn plan_consumer_group(
             format!(
                 "has waiting messages ({waiting}), and will NEVER deliver those of the key '{key}'"
             ),
+        ),
+        ConsumerGroupAction::UnsetMaxDeliveries => (
+            ConsumerGroupChange::UnsetMaxDeliveries,
+            "will have no limit on failed attempts. Afterwards, the members of the log CANNOT be \
+             rolled back to Smalti 0.1.0."
+                .to_owned(),
         ),
         ConsumerGroupAction::Delete => (
             ConsumerGroupChange::Delete,

@@ -147,6 +147,12 @@ async fn dead_letters_are_shown_requeued_and_dropped() {
         .await
         .unwrap();
     assert_eq!(log.consumer_group_status("billing").await.unwrap().lag, 2);
+    operate(&node, "unset-max-deliveries log:orders billing")
+        .await
+        .unwrap();
+    log.append("f".to_owned()).await.unwrap();
+    worker.recv().await.unwrap().retry().await.unwrap();
+    assert_eq!(output(&node, "log dead-letters orders").await, "");
     operate(&node, "delete-consumer-group log:orders billing")
         .await
         .unwrap();

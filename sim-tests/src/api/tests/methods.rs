@@ -215,6 +215,11 @@ pub(super) const EXEMPT: &[Exemption] = &[
         test: "a_worker_is_a_stream_that_ends_when_its_consumer_group_is_deleted",
         calls: &[calls("Log", "log.", "delete_consumer_group")],
     },
+    Exemption {
+        file: CONSUMER_GROUPS,
+        test: "a_limit_on_deliveries_remains_until_it_is_unset",
+        calls: &[calls("Log", "log.", "unset_max_deliveries")],
+    },
     // State machines, restores and discovery have no world.
     Exemption {
         file: "net-sim/integration/tests/groups/forming.rs",

@@ -98,6 +98,40 @@ fn the_message_of_a_crashed_worker_is_redelivered_after_the_timeout() {
 }
 
 #[test]
+fn a_limit_on_deliveries_remains_until_it_is_unset() {
+    run(3, async |cluster| {
+        let logs = cluster.open(MEMBERS, &durable()).await;
+        let leader = cluster.index_of(logs[0].status().leader);
+        let log = &logs[(leader + 1) % 3];
+        append(log, 0..2).await;
+        let builder = log.consumer_group(WORKERS).with_max_deliveries(1);
+        drop(builder.join().await?);
+        let mut worker = join(log).await;
+        next(&mut worker, 0, 1).await.retry().await?;
+        assert_eq!(progress(log).await, (1, 0, 1));
+
+        // The disconnected voter might return with an earlier version.
+        let absent = MEMBERS[(leader + 2) % 3];
+        cluster.node(absent).shutdown().await;
+        sleep(SECOND).await;
+        let refused = log.unset_max_deliveries(WORKERS).await;
+        assert_eq!(refused, Err(LogError::RulesTooOld));
+        assert_eq!(log.status().release, 3);
+
+        cluster.reboot(&[absent]).await;
+        let _returned = cluster.open([absent], &durable()).await;
+        log.unset_max_deliveries(WORKERS).await?;
+        assert_eq!(log.status().release, 4);
+        next(&mut worker, 1, 1).await.retry().await?;
+        next(&mut worker, 1, 2).await.ack().await?;
+        assert_eq!(progress(log).await, (2, 0, 1));
+        let unknown = log.unset_max_deliveries("unknown").await;
+        assert_eq!(unknown, Err(LogRefusal::UnknownConsumerGroup.into()));
+        Ok(())
+    });
+}
+
+#[test]
 fn a_message_becomes_a_dead_letter_after_its_last_delivery() {
     run(1, async |cluster| {
         let [log] = cluster.open(["a"], &in_memory()).await;
