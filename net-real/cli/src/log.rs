@@ -159,6 +159,7 @@ impl LogCommand {
             Self::Reject { of, .. }
             | Self::Move { of, .. }
             | Self::Discard { of, .. }
+            | Self::UnsetMaxDeliveries(of)
             | Self::DeleteConsumerGroup(of) => &of.arguments.observer,
         }
     }
