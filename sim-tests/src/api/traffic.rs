@@ -357,14 +357,17 @@ impl StepWriter<'_> {
                 self.maybe_start_over();
                 self.add_function(handler, &[Serve]);
                 self.then_after(&[1_000]);
-                self.add_function(node, &[StreamSteadily]);
+                let is_idempotent = |it: Argument| it.key() == 0;
+                self.add_if(node, StepAction::Function(StreamSteadily), is_idempotent);
                 self.then_after(&[1_500]);
                 self.add_function(node, &[Serve]);
                 self.then_after(&[0, 400, 1_000]);
                 let fault =
                     self.dice
                         .pick(&[NodeAction::Crash, NodeAction::Crash, NodeAction::Freeze]);
-                self.add(handler, StepAction::Node(fault));
+                self.add_if(handler, StepAction::Node(fault), |it| {
+                    it.outage().is_none_or(|it| it.as_secs() > 0)
+                });
             }
             _ => {}
         }
