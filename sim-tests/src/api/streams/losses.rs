@@ -436,7 +436,8 @@ impl ObservedPair<'_> {
         let holds_back = others.any(|other| {
             let is_sent_to =
                 |it: &SentMessage| other.matches(it) && other.period.from < it.period.until;
-            !self.is_equally_slow(other) && behind.clone().any(is_sent_to)
+            // The other consumer must have had one of the lost messages before the disconnection.
+            !self.is_equally_slow(other) && behind.clone().take(ranks.len()).any(is_sent_to)
         });
         let is_at_limit = holds_back && copies * volume(behind) >= self.queue_limit();
         let settings = self.producer.settings;
