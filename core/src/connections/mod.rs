@@ -44,8 +44,9 @@ use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::mutant;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
-use smalti_base::wire::HostAddr;
-use smalti_base::wire::{Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, PeerAddr};
+use smalti_base::wire::{
+    Alpn, ChannelBinding, CloseCode, HELLO_TIMEOUT, HelloError, HostAddr, PeerAddr,
+};
 use smalti_consensus::clients::CLIENTS_ALPN;
 use smalti_discovery::BootstrapPeer;
 use smalti_discovery::Catalog;

@@ -217,8 +217,9 @@ impl LogService {
         read: &mut ReadContext<'_>,
     ) -> Result<Vec<Availability>, ServiceError> {
         let mut admissions = self.admissions.subscribe();
+        let status = &read.inbox.queue.status;
         loop {
-            let seen = read.inbox.queue.status.borrow().applied;
+            let seen = status.borrow().applied;
             let end = self.log.end();
             let running = admissions.borrow_and_update().clone();
             let mut result = Vec::new();
@@ -242,7 +243,7 @@ impl LogService {
             }
             crate::select! {
                 _ = admissions.changed() => {},
-                applied = Condition::when(&read.inbox.queue.status, move |it| it.applied != seen) => {
+                applied = Condition::when(status, move |it| it.applied != seen) => {
                     applied.map_err(|_| ServiceError::Unavailable)?;
                 },
             }

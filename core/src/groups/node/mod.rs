@@ -7,7 +7,7 @@
 //! | `options`, `join` | The options of a join, and its steps |
 //! | `stored`, `records` | The descriptors of stored groups, and their changes in the store |
 //! | `passive` | Running the stored groups that the application has not opened |
-//! | `advertised`, `limits` | Tasks that pass changes of the catalog and of the limits to all members |
+//! | `advertised`, `limits` | Passing changes of the catalog and of the limits to all members |
 //! | `readiness` | The readiness of the node, and the redundancy of its groups |
 //! | `disk` | Measuring and verifying the data directory |
 //! | `credentials` | The keys and tickets of clients and operators |

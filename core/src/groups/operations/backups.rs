@@ -479,7 +479,7 @@ mod tests {
         };
         let mut bytes = Vec::new();
         let taken = runtime
-            .run(super::backup(groups.table(), group, &mut bytes))
+            .run(backup(groups.table(), group, &mut bytes))
             .unwrap();
         insert("bread", 4);
         insert("wine", 9);
@@ -495,9 +495,7 @@ mod tests {
 
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
         assert_eq!(backup.info(), &taken);
-        let restored = runtime
-            .run(super::restore(groups.table(), group, backup))
-            .unwrap();
+        let restored = runtime.run(restore(groups.table(), group, backup)).unwrap();
         assert_eq!(prices.get("bread"), Some(3));
         assert_eq!(prices.get("wine"), None);
         let lagged = runtime.run(changes.next()).unwrap().unwrap_err();
@@ -509,7 +507,7 @@ mod tests {
         let words = runtime.run(words).unwrap();
         let other = groups.joined().into_iter().find(|it| *it != group).unwrap();
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
-        let refused = runtime.run(super::restore(groups.table(), other, backup));
+        let refused = runtime.run(restore(groups.table(), other, backup));
         assert_eq!(refused, Err(BackupError::StateMachineMismatch));
         // A collection of the same kind, but with different element types.
         let names =
@@ -518,7 +516,7 @@ mod tests {
         let known = [group, other];
         let other = groups.joined().into_iter().find(|it| !known.contains(it));
         let backup = runtime.run(Backup::open(&bytes[..])).unwrap();
-        let refused = runtime.run(super::restore(groups.table(), other.unwrap(), backup));
+        let refused = runtime.run(restore(groups.table(), other.unwrap(), backup));
         assert!(
             matches!(refused, Err(BackupError::Undecodable(_))),
             "{refused:?}"

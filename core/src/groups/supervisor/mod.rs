@@ -96,7 +96,7 @@ pub(super) enum Input {
     Leave(InterestId),
     /// Requests the permission to erase the node's copy.
     Forget(InterestId),
-    /// The interest has opened a collection or a log. If the interest may vote, an in-memory member no
+    /// The requester has opened a collection or a log. If it may vote, an in-memory member no
     /// longer ends with its last handle.
     Retain(InterestId),
     /// The interest is about to be released, or may end the member. Requests wait for its release.

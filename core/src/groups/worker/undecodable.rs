@@ -29,7 +29,8 @@ impl GroupWorker {
             return;
         }
         if status.flags.is_ready && !was_reported {
-            warn_limited!(self.context.tasks, %group, count, "offline because of undecodable values");
+            let tasks = &self.context.tasks;
+            warn_limited!(tasks, %group, count, "offline because of undecodable values");
         }
         status.undecodable_values = count;
         status.is_online = false;
