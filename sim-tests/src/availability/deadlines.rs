@@ -1,5 +1,7 @@
 //! The time by which each operation must have succeeded.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::SECOND;
@@ -12,6 +14,8 @@ const UNAFFECTED: Duration = Duration::from_millis(500);
 const PLANNED: Duration = SECOND;
 /// The time after a crash by which all operations have resumed.
 const FAILOVER: Duration = Duration::from_secs(3);
+/// The longest duration of the request with which an idle node notices an earlier crash.
+const DETECTION: Duration = Duration::from_millis(1_500);
 /// The time after a crash by which the connections to the node have timed out.
 const CONNECTION_LOSS: Duration = Duration::from_millis(13_500);
 
@@ -38,19 +42,29 @@ pub(super) struct TimedOperation {
 #[derive(Clone, Debug)]
 pub(super) struct ServerFailure {
     pub(super) host: String,
-    pub(super) at: Duration,
+    /// The time from the fault until its repair.
+    pub(super) period: Range<Duration>,
     /// The groups that the server was leading.
     pub(super) led: Vec<Service>,
 }
 
 impl ServerFailure {
-    fn affects(&self, operation: TimedOperation, ended: Duration) -> bool {
-        let takes_part = match operation.parties {
-            Parties::Leader(service) => self.led.contains(&service),
-            Parties::AnyServer => true,
-            Parties::Anchor => false,
-        };
-        takes_part && self.at <= ended && operation.began <= self.at + FAILOVER
+    /// Returns the deadline of an operation that has ended at `ended`, if the server can have taken
+    /// part in it.
+    fn deadline(&self, operation: TimedOperation, ended: Duration) -> Option<Duration> {
+        let Range { start, end } = self.period;
+        let began = operation.began;
+        match operation.parties {
+            _ if ended < start => None,
+            Parties::Leader(service) if self.led.contains(&service) => {
+                (began <= start + FAILOVER).then_some(start + FAILOVER)
+            }
+            // A client or a caller watches a server only while it waits for that server.
+            Parties::AnyServer if began <= end.max(start + CONNECTION_LOSS) => {
+                Some((start + FAILOVER).max(began + DETECTION))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -58,8 +72,10 @@ impl ServerFailure {
 #[derive(Default)]
 pub(super) struct Deadlines {
     /// The periods in which servers were starting or stopping.
-    changes: Vec<std::ops::Range<Duration>>,
+    changes: Vec<Range<Duration>>,
     failures: Vec<ServerFailure>,
+    /// The starts of the first and the last call that each host has sent to each failed server.
+    lost_calls: BTreeMap<(usize, String), Range<Duration>>,
 }
 
 impl Deadlines {
@@ -88,26 +104,40 @@ impl Deadlines {
         } else {
             (began + UNAFFECTED, Promise::Unaffected)
         };
-        let mut failures = self.failures.iter();
-        match failures.rfind(|it| it.affects(operation, ended)) {
-            Some(failure) => (usual.0.max(failure.at + FAILOVER), Promise::Failover),
+        let failures = self.failures.iter();
+        match failures
+            .filter_map(|it| it.deadline(operation, ended))
+            .max()
+        {
+            Some(deadline) => (usual.0.max(deadline), Promise::Failover),
             None => usual,
         }
     }
 
     /// Returns whether a call that is not idempotent may have been sent to a failed server, and has
     /// ended in time. `handler` is the host that has started the call, if any.
-    pub(super) fn may_lose_call(
-        &self,
+    ///
+    /// The host `caller` must stop using the server within 3 s of its first unanswered call.
+    pub(super) fn accept_lost_call(
+        &mut self,
+        caller: &str,
         call: TimedOperation,
         handler: Option<&str>,
         ended: Duration,
     ) -> bool {
-        self.failures.iter().any(|failure| {
-            failure.affects(call, ended)
-                && handler.is_none_or(|host| host == failure.host)
-                && ended <= failure.at + CONNECTION_LOSS
-        })
+        let is_cause = |failure: &ServerFailure| {
+            let start = failure.period.start;
+            handler.is_none_or(|host| host == failure.host)
+                && (start..=start + CONNECTION_LOSS).contains(&ended)
+        };
+        let Some(index) = self.failures.iter().rposition(is_cause) else {
+            return false;
+        };
+        let began = call.began.max(self.failures[index].period.start);
+        let calls = self.lost_calls.entry((index, caller.to_owned()));
+        let calls = calls.or_insert(began..began);
+        *calls = calls.start.min(began)..calls.end.max(began);
+        calls.end <= calls.start + FAILOVER
     }
 }
 
@@ -145,7 +175,7 @@ mod tests {
         let mut deadlines = Deadlines::default();
         deadlines.record_failure(ServerFailure {
             host: "a".to_owned(),
-            at: 10 * SECOND,
+            period: 10 * SECOND..15 * SECOND,
             led: vec![Service::Map],
         });
         deadlines
@@ -156,26 +186,29 @@ mod tests {
         for (parties, began, millis) in [
             (Parties::Leader(Service::Map), 11, 13_000),
             (Parties::AnyServer, 11, 13_000),
-            (Parties::AnyServer, 14, 14_500),
+            (Parties::AnyServer, 14, 15_500),
+            (Parties::AnyServer, 24, 24_500),
+            (Parties::Leader(Service::Map), 14, 14_500),
             (Parties::Leader(Service::Log), 11, 11_500),
             (Parties::Anchor, 11, 11_500),
         ] {
-            let (deadline, _) = after_a_crash().of(operation(parties, began), 20 * SECOND);
+            let (deadline, _) = after_a_crash().of(operation(parties, began), 30 * SECOND);
             assert_eq!(deadline.as_millis(), millis, "{parties:?} at {began} s");
         }
     }
 
     #[test]
-    fn only_an_early_call_that_no_other_server_has_started_may_be_lost() {
+    fn only_the_first_calls_that_no_other_server_has_started_may_be_lost() {
+        let mut deadlines = after_a_crash();
         for case @ (began, handler, ended, may_be_lost) in [
             (11, None, 23, true),
             (9, Some("a"), 23, true),
             (11, Some("b"), 23, false),
-            (14, None, 23, false),
             (11, None, 24, false),
+            (14, None, 23, false),
         ] {
             let call = operation(Parties::AnyServer, began);
-            let result = after_a_crash().may_lose_call(call, handler, ended * SECOND);
+            let result = deadlines.accept_lost_call("c", call, handler, ended * SECOND);
             assert_eq!(result, may_be_lost, "{case:?}");
         }
     }

@@ -128,9 +128,10 @@ impl Disruptor {
         fault: NodeFault,
         lasts: Duration,
     ) -> Result<(), NotReady> {
+        let now = self.control.elapsed();
         let failure = ServerFailure {
             host: host.to_owned(),
-            at: self.control.elapsed(),
+            period: now..now + lasts,
             led: self.run.led_by(host),
         };
         self.run.deadlines.borrow_mut().record_failure(failure);

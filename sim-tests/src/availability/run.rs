@@ -189,11 +189,15 @@ impl CheckedOperation<'_> {
     pub(super) fn end_single_call(self, result: Result<(), CallError<String>>) {
         let run = self.run;
         let handler = run.handlers.lock().ignore_poison().get(&self.id).cloned();
-        let deadlines = run.deadlines.borrow();
-        let may_be_lost = deadlines.may_lose_call(self.timed, handler.as_deref(), run.now());
+        let now = run.now();
+        let is_lost = || {
+            let mut deadlines = run.deadlines.borrow_mut();
+            deadlines.accept_lost_call(&self.label.host, self.timed, handler.as_deref(), now)
+        };
+        let is_late = now > run.deadlines.borrow().of(self.timed, now).0;
         match result {
-            Err(CallError::Unknown) if may_be_lost => reached(CALL_LOST),
-            Ok(()) if may_be_lost => {}
+            Err(CallError::Unknown) if is_lost() => reached(CALL_LOST),
+            Ok(()) if is_late && is_lost() => {}
             result => drop(self.end(result)),
         }
     }

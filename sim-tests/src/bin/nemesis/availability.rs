@@ -130,11 +130,11 @@ pub(crate) async fn client(network: &Network, first: u64, requests: Requests) ->
     serve(network, &map, read, &leases, first, requests).await
 }
 
-async fn serve<A>(
+async fn serve<M, L>(
     network: &Network,
-    map: &Writer<Map<u64, u64>, A>,
+    map: &Writer<Map<u64, u64>, M>,
     read: impl AsyncFn() -> Result<(), Error>,
-    leases: &Leases<u64, (), A>,
+    leases: &Leases<u64, (), L>,
     first: u64,
     mut requests: Requests,
 ) -> Result<()> {
