@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use im::OrdMap;
 use im::ordmap::DiffItem;
@@ -551,9 +551,12 @@ struct CatalogFingerprints {
 
 impl Default for CatalogFingerprints {
     fn default() -> Self {
+        // Each consumer starts with an empty catalog, so these 8 kB are shared.
+        static EMPTY: LazyLock<Arc<[Fingerprint; 256]>> =
+            LazyLock::new(|| Arc::new([Fingerprint::default(); 256]));
         Self {
             total: Fingerprint::default(),
-            by_byte: Arc::new([Fingerprint::default(); 256]),
+            by_byte: Arc::clone(&EMPTY),
         }
     }
 }

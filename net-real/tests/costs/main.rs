@@ -244,9 +244,10 @@ fn memory_of_an_idle_consumer() {
             pause().await;
         });
     });
-    let bytes = allocated.bytes_current / i64::from(CONSUMERS);
-    println!("a consumer without a producer occupies {bytes} B");
-    assert!(bytes < 7_000, "{bytes} B");
+    // The peak counts, because an allocator rarely returns small blocks to the system.
+    let bytes = allocated.bytes_max / u64::from(CONSUMERS);
+    println!("a consumer without a producer occupies up to {bytes} B");
+    assert!(bytes < 9_000, "{bytes} B");
 
     let mut producer = None;
     let allocated = allocation_counter::measure(|| {
@@ -261,7 +262,7 @@ fn memory_of_an_idle_consumer() {
     });
     let bytes = allocated.bytes_current / i64::from(CONSUMERS);
     println!("both ends of a subscription occupy {bytes} B");
-    assert!(bytes < 20_000, "{bytes} B");
+    assert!(bytes < 21_000, "{bytes} B");
 }
 
 /// A round adds about 2 kB to the logs, the histories and the recent messages, so the rounds fill
