@@ -334,7 +334,8 @@ fn files_leave_the_reserve_and_the_headroom_free() {
     const ROW_LEN: usize = 10_000;
     run(1, async |boot| {
         boot.limit_capacity();
-        let needed = CAPACITY / 8 + u64::from(ROWS) * ROW_LEN as u64;
+        let state_len = u64::from(ROWS) * ROW_LEN as u64;
+        let needed = CAPACITY / 8 + state_len;
         if boot.number == 0 {
             let map = boot.open_map().await?;
             for key in 0..ROWS {
@@ -345,7 +346,8 @@ fn files_leave_the_reserve_and_the_headroom_free() {
         boot.fill().await?;
         let free = boot.free();
         assert!(free >= needed, "the files use the headroom");
-        assert!(free < needed + CAPACITY / 16, "{free} bytes are unused");
+        // The headroom also covers the log, which can hold another copy of the state.
+        assert!(free < needed + state_len, "{free} bytes are unused");
         let map = boot.open_map().await?;
         sleep(11 * SECOND).await;
         map.insert(ROWS, "the disk is full".to_owned()).await?;
