@@ -3,6 +3,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use smalti::backend::QuicRuntime;
 use smalti_sim_tests::transport_suite::{Case, TransportEnv};
@@ -13,6 +14,7 @@ fn world() -> TransportEnv {
         listen: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))],
         // The port of the obsolete discard service, on which nothing listens.
         dead_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 9)),
+        rtt_min: Duration::from_nanos(1),
     }
 }
 
@@ -42,6 +44,7 @@ mod multi_thread {
 mod simulated {
     use std::net::Ipv4Addr;
     use std::sync::Arc;
+    use std::time::Duration;
 
     use smalti_base::{Mutant, MutantTest, assert_noticed};
     use smalti_sim::Simulation;
@@ -52,6 +55,8 @@ mod simulated {
             case(TransportEnv {
                 runtime: Arc::new(move || runtime.clone()),
                 listen: vec![(Ipv4Addr::UNSPECIFIED, 0).into()],
+                // The packets within a simulated host have no delay.
+                rtt_min: Duration::ZERO,
                 ..super::world()
             })
             .await;

@@ -22,7 +22,7 @@ pub async fn both_ends_know_each_other_and_the_protocol(world: TransportEnv) {
         assert_eq!(connection.protocol(), ECHO);
         assert_eq!(connection.side(), side);
         assert_eq!(connection.close_reason(), None);
-        assert!(connection.rtt() > Duration::ZERO);
+        assert!(connection.rtt() >= world.rtt_min);
     }
     let address = pair.a_to_b.remote_address();
     assert!(pair.b.endpoint.addresses().contains(&address));

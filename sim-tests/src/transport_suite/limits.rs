@@ -3,8 +3,7 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use futures_util::future::join;
-use futures_util::{StreamExt, stream};
+use futures_util::future::{join, join_all};
 use smalti_base::wire::CloseCode;
 use smalti_core::runtime::limits::STREAMS_MAX;
 use smalti_core::runtime::{BiStream, SendDatagramError, SendStream, StreamError};
@@ -19,10 +18,18 @@ const BEYOND_UNADMITTED_WINDOW: usize = 8 << 10;
 
 /// Opens `count` streams without a round trip for each, and returns both ends of each.
 async fn open_many(pair: &ConnectedPair, count: u32) -> Vec<(BiStream, BiStream)> {
-    let opened = stream::iter(0..count).then(|_| open_and_write(&*pair.a_to_b));
-    let accepted = stream::iter(0..count).then(|_| accept_and_read(&*pair.b_to_a));
-    let both = join(opened.collect::<Vec<_>>(), accepted.collect::<Vec<_>>());
-    let (opened, accepted) = pair.a.within("the streams", both).await;
+    let (mut opened, mut accepted) = (Vec::new(), Vec::new());
+    let opening = async {
+        for _ in 0..count {
+            opened.push(open_and_write(&*pair.a_to_b).await);
+        }
+    };
+    let accepting = async {
+        for _ in 0..count {
+            accepted.push(accept_and_read(&*pair.b_to_a).await);
+        }
+    };
+    pair.a.within("the streams", join(opening, accepting)).await;
     opened.into_iter().zip(accepted).collect()
 }
 
@@ -66,9 +73,13 @@ pub async fn long_streams_open_after_short_ones(world: TransportEnv) {
 /// A stream counts until its opener ends it too, which a stalled reader never does.
 pub async fn streams_open_while_only_their_opener_holds_earlier_ones(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
-    let streams = stream::iter(0..100).then(|_| pair.stream());
-    let opened = streams.map(|(opened, _)| opened).collect::<Vec<_>>();
-    assert_eq!(pair.a.within("the held streams", opened).await.len(), 100);
+    let opening = async {
+        let mut held = Vec::new();
+        for _ in 0..100 {
+            held.push(pair.stream().await.0);
+        }
+    };
+    pair.a.within("the held streams", opening).await;
 }
 
 /// The documented number of streams can be open, regardless of how many have ended before.
@@ -76,8 +87,11 @@ pub async fn ended_streams_are_replaced_at_the_maximum(world: TransportEnv) {
     let pair = ConnectedPair::start(&world).await;
     let mut streams = open_many(&pair, STREAMS_MAX).await;
     for count in [1, 500, 100, 500] {
-        let ended = stream::iter(streams.drain(..count as usize)).for_each_concurrent(None, end);
-        pair.a.within("the ends", ended).await;
+        let mut ends = Vec::new();
+        for stream in streams.drain(..count as usize) {
+            ends.push(end(stream));
+        }
+        pair.a.within("the ends", join_all(ends)).await;
         streams.extend(open_many(&pair, count).await);
     }
     assert_eq!(streams.len(), STREAMS_MAX as usize);

@@ -96,6 +96,8 @@ pub struct TransportEnv {
     pub listen: Vec<SocketAddr>,
     /// An address without a listener.
     pub dead_address: SocketAddr,
+    /// A lower bound of the round-trip time between two nodes.
+    pub rtt_min: Duration,
 }
 
 /// The timeout of each step, measured by the runtime's clock.
