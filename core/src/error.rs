@@ -223,7 +223,7 @@ classify! {
         Self::Exists => AlreadyExists,
         Self::NotStored => Io,
         Self::NoQuorum => Unavailable,
-        Self::NotCommitted => TimedOut,
+        Self::NotCommitted | Self::TicketCheckTimedOut => TimedOut,
     } applied if |error| matches!(error, Self::NotCommitted);
 
     for<C> type WriteError<C> {

@@ -12,7 +12,9 @@ use super::protocol::{
 use crate::connections::link::Link;
 use crate::connections::{Connections, LinkError};
 use crate::groups::credentials;
-use crate::groups::{Backup, BackupError, BackupInfo, GroupCredentials, Groups, Operation};
+use crate::groups::{
+    Backup, BackupError, BackupInfo, GroupCredentials, Groups, Operation, OperationRefused,
+};
 use crate::tickets::Gate;
 
 /// The client's side of one request for a group.
@@ -153,11 +155,17 @@ impl<'a> AdminClient<'a> {
         // The peer must prove that it is a writer. Otherwise any peer could collect a backup, forge
         // data, or pretend to have run a command.
         let has_keys = proof.is_some_and(|proof| proof.is_valid(&scope, &self.keys));
-        if !has_keys
-            || !credentials::has_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await
-        {
+        if !has_keys {
             return Err(OperationError::Unauthenticated);
         }
-        Ok((link, VerifiedMember { requires_tickets }))
+        match credentials::decide_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await {
+            Some(true) => Ok((link, VerifiedMember { requires_tickets })),
+            Some(false) => Err(OperationError::Unauthenticated),
+            // The peer has accepted the command, so it may have run.
+            None if matches!(command, Command::Operate(_)) => {
+                Err(LinkError::NoResponse { peer }.into())
+            }
+            None => Err(OperationRefused::TicketCheckTimedOut.into()),
+        }
     }
 }

@@ -47,7 +47,9 @@ impl Protocol for AdminProtocol {
                     }),
                 ..
             })
-            | AdminMessage::Answer(Err(OperationRefused::RulesTooOld)) => WireVersion::V18,
+            | AdminMessage::Answer(Err(
+                OperationRefused::RulesTooOld | OperationRefused::TicketCheckTimedOut,
+            )) => WireVersion::V18,
             _ => WireVersion::V17,
         }
     }

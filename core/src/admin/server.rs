@@ -281,7 +281,8 @@ async fn authorize(
         {
             return Err(OperationRefused::CannotCheckTickets);
         }
-        if !credentials::has_tickets(groups.tasks(), gate, peer).await {
+        let has_tickets = credentials::decide_tickets(groups.tasks(), gate, peer).await;
+        if !has_tickets.ok_or(OperationRefused::TicketCheckTimedOut)? {
             return Err(OperationRefused::MissingTicket);
         }
     }

@@ -421,8 +421,10 @@ impl OutputWorker {
         let group = &self.name;
         let member = peer.short();
         tracing::debug!(%group, %member, ?end, "subscription to outputs ended");
-        if matches!(end, FollowEnd::Refused(refusal) if refusal.is_unauthorized()) {
-            warn_limited!(tasks, %group, %member, "consumer or member lacks a valid ticket");
+        if end == FollowEnd::InvalidTicket
+            || matches!(end, FollowEnd::Refused(refusal) if refusal.is_unauthorized())
+        {
+            warn_limited!(tasks, %group, %member, %end, "consumer or member is not authorized");
             let refusal = SubscriptionRefusal::Rejected;
             self.feed.emit(ConsumerEvent::Refused { peer, refusal });
         } else if end == FollowEnd::Refused(GatewayRefusal::Damaged) {

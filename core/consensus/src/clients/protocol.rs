@@ -139,6 +139,10 @@ pub enum FollowEnd {
     /// The member has violated the protocol.
     #[error("the member has violated the protocol: {0}")]
     Violation(&'static str),
+    /// The member has accepted the client, but lacks a ticket that the client requires. Another
+    /// member may have one, so this says nothing about the client's credentials.
+    #[error("the member lacks a valid ticket")]
+    InvalidTicket,
     /// The connection has failed, or the member is unresponsive.
     #[error("the member is unreachable")]
     Lost,
@@ -181,8 +185,8 @@ pub enum GatewayRefusal {
     /// The client lacks the group key.
     #[error("this node lacks the secret of the group")]
     MissingGroupKey,
-    /// One side lacks a valid ticket.
-    #[error("this node or the member lacks a valid ticket")]
+    /// The client lacks a valid ticket.
+    #[error("this node lacks a valid ticket")]
     MissingTicket,
     /// The member has stopped, is behind or sealed, has no leader, or has a stalled disk.
     #[error("the member has no quorum, or is not ready; `smalti inspect` reports the reason")]

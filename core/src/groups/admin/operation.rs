@@ -130,7 +130,8 @@ pub enum OperationRefused {
     /// The group has a write key, which the caller has not proved.
     #[error("the group's write key is missing or wrong")]
     MissingWriteKey,
-    /// The group requires a ticket, and the caller has not presented a valid one within 5 s.
+    /// The group requires a ticket, and the node has found no valid one among those of the caller
+    /// within 5 s.
     #[error("a ticket that the group requires is missing or invalid (see the node's log)")]
     MissingTicket,
     /// The group requires tickets, which the node cannot check, and the node names no operators.
@@ -221,4 +222,8 @@ pub enum OperationRefused {
          voters, and retry"
     )]
     RulesTooOld,
+    /// The node or the caller could not check the other's current tickets within 10 s. The tickets
+    /// may be valid.
+    #[error("the check of a ticket has timed out; check the connection to the node, and retry")]
+    TicketCheckTimedOut,
 }

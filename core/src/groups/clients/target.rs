@@ -183,7 +183,7 @@ impl ClientTarget {
                             Service::Events(..) => Ok(link),
                         }
                     }
-                    Some(false) => Err(FollowEnd::Refused(GatewayRefusal::MissingTicket)),
+                    Some(false) => Err(FollowEnd::InvalidTicket),
                     None => Err(FollowEnd::Stalled),
                 }
             }
@@ -243,7 +243,11 @@ impl MemberVerifier {
         let (_, _, credentials) = builder.into_reader()?;
         // A peer without a ticket then causes no traffic, however many groups it lists.
         if !credentials::has_tickets(self.groups.tasks(), self.gate.as_ref(), peer).await {
-            return Err(failed(FollowEnd::Refused(GatewayRefusal::MissingTicket)));
+            let decision = self.gate.as_ref().and_then(|it| it.known_decision(&peer));
+            return Err(failed(match decision {
+                Some(false) => FollowEnd::InvalidTicket,
+                _ => FollowEnd::Stalled,
+            }));
         }
         let ours = self.gate.is_some();
         let target = ClientTarget {

@@ -1,5 +1,6 @@
 //! Runs the commands of an operator.
 
+use smalti_base::error::ErrorKind;
 use smalti_base::id::GroupId;
 use smalti_consensus::creation::{GroupInput, Waiting};
 use smalti_consensus::driver::Input;
@@ -29,7 +30,10 @@ pub(crate) async fn operate(
 ) -> Result<(), OperationRefused> {
     if operation == Operation::Forget {
         // The node's log has the cause of any other error.
-        let refusal = |error: smalti_base::Error| error.downcast_ref().copied();
+        let refusal = |error: smalti_base::Error| match error.kind() {
+            ErrorKind::Stopped => Some(OperationRefused::NotAMember),
+            _ => error.downcast_ref().copied(),
+        };
         let forgotten = departure::forget(table, group).await;
         return forgotten.map_err(|it| refusal(it).unwrap_or(OperationRefused::NotStored));
     }

@@ -101,7 +101,10 @@ impl Plan {
                 if group.members.iter().any(|it| it.conflict.is_some()) {
                     return Err(OperationRefused::InConflict.to_string());
                 }
-                let peer = leader(group).map_err(|_| OperationRefused::NoQuorum.to_string())?;
+                if group.missing.is_some() {
+                    return Err(OperationRefused::NoQuorum.to_string());
+                }
+                let peer = leader(group)?;
                 let effect = format!(
                     "group {name} and ALL OF ITS DATA are deleted on every node. This cannot be undone."
                 );
