@@ -141,6 +141,8 @@ mutants! {
     HostSkipsProof: "a host joins a new group only after a member has proved its credentials",
     TicketRequirementChanged: "a stored group is opened only with its requirement of tickets",
     LastCopyDeleted: "a durable member deletes its data only after a leader has cleared it",
+    LeaverAwaitsOwnLog: "a member can leave without storing its committed removal",
+    StaleRemovalTrusted: "a reported removal does not count against a later configuration",
     LeaversNotReplaced: "a leaving voter is replaced first if a learner has caught up",
     PreferenceNotAnnounced: "a member announces each change of its leadership preference",
     TransferIgnoresPreference:
@@ -400,6 +402,8 @@ mutants! {
     CancelledFileChangeOvertaken: "a cancelled change of a file precedes all later operations",
     FullDiskNotCompacted: "a member compacts its log early if its node is low on space",
     AbandonedSnapshotAwaitsCommit: "the file of an abandoned snapshot is removed without a commit",
+    DeletionAwaitsSpace: "a node erases a copy even if its volume has no free byte",
+    ErasedCopyRecovered: "a restart completes the deletions that only the identity records",
     FullDiskNotCleaned: "a node that is low on space cleans its write-ahead log early",
     SnapshotTurnIgnored: "a node that is low on space writes one snapshot at a time",
     DownloadSpaceUnchecked: "a member downloads only a snapshot for which it has space",

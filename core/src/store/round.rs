@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use smalti_base::id::GroupId;
+use smalti_base::mutant;
 use smalti_consensus::driver::WriteId;
 use smalti_consensus::limits::{DiskLevel, DiskLimits};
 use smalti_consensus::storage::{DownloadPart, Recovered, StorageEngine, StorageError, Write};
@@ -84,6 +85,12 @@ impl StoreJob {
     }
 }
 
+/// The deletions that have ended before the rest of their round.
+struct CompletedDeletions {
+    replies: Vec<JobReply<()>>,
+    result: Result<(), StorageError>,
+}
+
 /// The storage and the jobs of a round. After a disk error, the round continues where it has
 /// failed.
 pub(super) struct Round {
@@ -115,7 +122,9 @@ impl Round {
         Box::new(move || {
             let result = self.execute();
             let mut limits = self.storage.limits();
+            let mut deletions = None;
             if let Err(error @ StorageError::Full { .. }) = &result {
+                deletions = self.complete_deletions();
                 // Liveness: the groups abandon their downloads, whose files must not stay in use.
                 for job in &mut self.jobs {
                     if let StoreJob::Download { part, .. } = job {
@@ -135,8 +144,39 @@ impl Round {
                     queue.set_limits(limits);
                     queue.round_ended(self, &result);
                 });
+                if let Some(CompletedDeletions { replies, result }) = deletions {
+                    for reply in replies {
+                        // The caller may no longer be waiting.
+                        let _ = reply.send(result.clone());
+                    }
+                }
             })
         })
+    }
+
+    /// Completes the deletions of a round whose sync has failed for lack of space, and removes
+    /// them from the round. Blocks.
+    ///
+    /// Liveness: a deletion is how an operator frees space, so it must not wait for space.
+    fn complete_deletions(&mut self) -> Option<CompletedDeletions> {
+        let is_deletion = |job: &StoreJob| matches!(job, StoreJob::Forget { .. });
+        let has_run = self.executed == self.jobs.len();
+        if !has_run || !self.jobs.iter().any(is_deletion) || mutant!(DeletionAwaitsSpace) {
+            return None;
+        }
+        let result = self.storage.sync_deletions();
+        if matches!(result, Err(StorageError::Disk { .. })) {
+            return None;
+        }
+        let mut replies = Vec::new();
+        for job in std::mem::take(&mut self.jobs) {
+            match job {
+                StoreJob::Forget { reply, .. } => replies.push(reply),
+                job => self.jobs.push(job),
+            }
+        }
+        self.executed = self.jobs.len();
+        Some(CompletedDeletions { replies, result })
     }
 
     /// Runs the remaining jobs in order, and syncs the storage if it has changed. Blocks.

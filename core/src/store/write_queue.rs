@@ -4,7 +4,7 @@
 //! round, and each round starts the next one when it completes. A write therefore requires only two
 //! thread wake-ups: the blocking thread and the group's thread.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -193,10 +193,17 @@ impl WriteQueue {
     }
 
     /// Completes a round, or repeats it after a disk error.
-    pub(super) fn round_ended(self: &Arc<Self>, round: Round, result: &Result<(), StorageError>) {
+    pub(super) fn round_ended(
+        self: &Arc<Self>,
+        mut round: Round,
+        result: &Result<(), StorageError>,
+    ) {
         match result {
             Err(error) if is_transient(error) && self.lock().retries => {
                 warn_limited!(self.tasks, %error, "failed to write to the disk; retrying");
+                if matches!(error, StorageError::Full { .. }) {
+                    self.update(|state| round.jobs.extend(state.take_deletions()));
+                }
                 return self.retry(round);
             }
             Ok(()) if round.retries > 0 => tracing::info!("the disk accepts writes again"),
@@ -386,6 +393,28 @@ impl WriteQueueState {
                 unreachable!("jobs are created only while the storage is idle")
             }
         }
+    }
+
+    /// Takes the deletions out of the queue, so that they can join a round that waits for space.
+    /// The jobs that precede the deletion of their group are dropped, because a write that ran
+    /// afterwards would create the group again.
+    fn take_deletions(&mut self) -> Vec<StoreJob> {
+        let mut deletions = Vec::new();
+        let mut deleted = BTreeSet::new();
+        for request in std::mem::take(&mut self.queue).into_iter().rev() {
+            let group = request.group();
+            match request {
+                StoreRequest::Run(job @ StoreJob::Forget { .. }) => {
+                    deleted.extend(group);
+                    deletions.push(job);
+                }
+                StoreRequest::Run(job) if group.is_some_and(|it| deleted.contains(&it)) => {
+                    self.replies.push(Box::new(|| drop(job)));
+                }
+                request => self.queue.push_front(request),
+            }
+        }
+        deletions
     }
 
     /// Processes a request, and returns a job if the request requires the storage.

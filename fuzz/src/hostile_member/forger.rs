@@ -664,6 +664,7 @@ impl<'a, 's, 'i> Forger<'a, 's, 'i> {
             | Message::HeartbeatReply { .. }
             | Message::ForwardProbeReply { .. }
             | Message::Cleared(_)
+            | Message::Removed(_)
             | Message::Leave
             | Message::Fetched { .. }
             | Message::EntriesUnavailable { .. }

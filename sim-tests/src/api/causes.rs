@@ -187,7 +187,8 @@ impl Journal {
             ErrorKind::AlreadyExists => explained(self.has_rival(call)),
             ErrorKind::Incompatible if handle.is_some_and(is_mistyped) => Ok(None),
             ErrorKind::LimitExceeded if call.method == Method::Write => {
-                explained(self.setup.has_small_disks && self.map.has_large_values)
+                let has_small_disk = self.setup.has_small_disks || self.setup.tiny_disk.is_some();
+                explained(has_small_disk && self.map.has_large_values)
             }
             ErrorKind::LimitExceeded => Err(()),
             _ if call.method == Method::FutileTransfer || self.follows_transfer(call) => Ok(None),

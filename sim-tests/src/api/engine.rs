@@ -25,6 +25,8 @@ use crate::{Options, Outcome};
 pub(super) const LOWERED_GROUPS_MAX: usize = 6;
 /// The size in bytes of a small disk, which a few large values fill.
 const SMALL_DISK: u64 = 2 << 20;
+/// The size in bytes of a disk that cannot hold a snapshot of the large values twice.
+const TINY_DISK: u64 = 1 << 20;
 /// The factor by which a slow disk takes longer.
 const DISK_SLOWDOWN: u32 = 20;
 
@@ -218,6 +220,10 @@ impl Script {
             faults.capacity_bytes = Some(SMALL_DISK);
             self.control.disk(&host_name(node)).set_faults(faults);
         }
+        let tiny_disk = setup.tiny_disk.map(|it| self.control.disk(&host_name(it)));
+        if let Some(disk) = &tiny_disk {
+            disk.set_faults(DiskFaults::default().with_capacity_bytes(TINY_DISK));
+        }
         for node in (0..setup.nodes.len()).filter(|_| setup.has_slow_disks) {
             self.control.disk(&host_name(node)).slow_down(DISK_SLOWDOWN);
         }
@@ -249,6 +255,9 @@ impl Script {
         let mut running = Vec::new();
         for step in &world.steps {
             running.extend(self.play_step(*step).await);
+        }
+        if let Some(disk) = &tiny_disk {
+            disk.set_faults(DiskFaults::default());
         }
         match setup.subject {
             Subject::Stream => self.finish_stream(&running).await,

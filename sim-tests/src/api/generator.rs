@@ -13,11 +13,14 @@ use super::world::{
     BootstrapList, Credential, NodeSettings, PermanentFault, Protection, Subject, World,
     WorldSetup, WorldStep,
 };
-use super::{WorldKind, creation, logs, traffic};
+use super::{WorldKind, creation, full_disk, logs, traffic};
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
 const STEPS_MAX: usize = 50;
+/// One of this many worlds with a map has a voter with a full disk. The number is prime, so that it
+/// is independent of the turns that the kinds of worlds take.
+const FULL_DISK_INTERVAL: u64 = 41;
 pub(super) const FAULTS: [NodeAction; 3] =
     [NodeAction::Crash, NodeAction::Partition, NodeAction::Freeze];
 
@@ -49,7 +52,11 @@ impl Dice {
 /// Returns the world of `seed`, which also selects the number of nodes unless `nodes` is set.
 pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> World {
     let dice = &mut Dice(Streams::new(seed).stream("world"));
+    // Only three voters can commit without the one whose disk is full.
+    let has_full_disk =
+        seed % FULL_DISK_INTERVAL == FULL_DISK_INTERVAL - 1 && nodes.is_none_or(|it| it >= 3);
     let subject = dice.pick(match kind {
+        WorldKind::Collections if has_full_disk => return full_disk::generate(seed, nodes, dice),
         WorldKind::Collections => &[Subject::Map],
         WorldKind::Leases => &[Subject::Leases, Subject::Leases, Subject::Locks],
         WorldKind::Guest => &[Subject::Map, Subject::Map, Subject::Map, Subject::Leases],

@@ -5,7 +5,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `world`, `actions` | A world as plain data, which can be shrunk, printed and saved |
-//! | `generator`, `traffic`, `creation` | The world that a seed selects |
+//! | `generator`, `traffic`, `creation`, `full_disk` | The world that a seed selects |
 //! | `engine`, `faults` | The script that runs the steps and injects the faults |
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
@@ -23,6 +23,7 @@ mod creation;
 mod engine;
 mod excuses;
 mod faults;
+mod full_disk;
 mod functions;
 mod generator;
 mod groups;
@@ -158,6 +159,7 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::OnlineBeforeCaughtUp
         | Mutant::ReadyBeforeVoting
         | Mutant::LastCopyDeleted
+        | Mutant::LeaverAwaitsOwnLog
         | Mutant::AvailableCopyErased
         | Mutant::DroppedWriterLeaves
         | Mutant::UsedMemberRestarted

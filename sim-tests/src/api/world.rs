@@ -52,6 +52,8 @@ pub(super) struct WorldSetup {
     /// Whether the nodes lack a data directory, so that their keys change at a restart.
     pub(super) is_diskless: bool,
     pub(super) has_small_disks: bool,
+    /// The node whose disk cannot hold the large values until it is enlarged for the audit.
+    pub(super) tiny_disk: Option<usize>,
     /// Whether a sync takes long enough that a crash can interrupt it.
     pub(super) has_slow_disks: bool,
     /// Whether the simulator lowers the product's limits.

@@ -76,8 +76,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ProducerSequenceIgnored => Some(SYSTEM),
         Mutant::ShutdownAbortsCalls
         | Mutant::PeersNeverSuspected
-        | Mutant::CommitAwaitsEveryMember
-        | Mutant::ReadyWithoutPeer => Some(AVAILABILITY),
+        | Mutant::CommitAwaitsEveryMember => Some(AVAILABILITY),
         Mutant::RunsComparedByNumberOnly
         | Mutant::InheritedChangeAbandoned
         | Mutant::CommitBeyondAppend
@@ -406,12 +405,20 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // Simulated nodes are not protected, and their drops never block.
         | Mutant::GuessableNetworkExposed
         | Mutant::DropSkipsShutdown
+        // Few seeds update nodes without groups behind a shared DNS cache.
+        | Mutant::ReadyWithoutPeer
         // Simulated hosts have distinct names.
         | Mutant::DefaultNameOmitsAddress
         // No campaign has an application that writes files.
         | Mutant::FilesUseHeadroom
         | Mutant::RunningFileWritesIgnored
         | Mutant::CancelledFileChangeOvertaken
+        // Only the worlds of `api` leave a group with a full disk, and none has a volume without a
+        // free byte.
+        | Mutant::LeaverAwaitsOwnLog
+        | Mutant::StaleRemovalTrusted
+        | Mutant::DeletionAwaitsSpace
+        | Mutant::ErasedCopyRecovered
         // No campaign has idle groups on a full disk.
         | Mutant::FullDiskNotCleaned
         // Few seeds abandon a snapshot whose space the same commit needs.

@@ -78,6 +78,8 @@ pub(crate) struct Context {
     hard_state: HardState,
     /// The write with which the node has last created, left or switched its generation.
     generation_write: WriteId,
+    /// The last write that has changed more of the hard state than the term and the vote.
+    identity_write: WriteId,
 }
 
 impl Context {
@@ -156,6 +158,7 @@ impl Context {
             run: Run::default(),
             hard_state,
             generation_write: WriteId::default(),
+            identity_write: WriteId::default(),
         }
     }
 
@@ -193,8 +196,18 @@ impl Context {
 
     /// Changes the hard state as a part of the pending write.
     pub(crate) fn persist(&mut self, change: impl FnOnce(&mut HardState)) {
+        let mut before = self.hard_state;
         change(&mut self.hard_state);
         self.write_hard_state(self.hard_state);
+        (before.term, before.vote) = (self.hard_state.term, self.hard_state.vote);
+        if before != self.hard_state {
+            self.identity_write = self.disk.latest();
+        }
+    }
+
+    /// Returns whether no crash can undo the node's incarnation, run, generation or seals.
+    pub(crate) fn is_identity_stored(&self) -> bool {
+        self.disk.is_durable(self.identity_write) && self.is_generation_stored()
     }
 
     fn write_hard_state(&mut self, mut hard_state: HardState) {

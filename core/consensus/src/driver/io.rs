@@ -320,9 +320,12 @@ pub enum StopReason {
 pub enum LeaveRefusal {
     /// The member is the only durable voter, and no other member has taken over its data.
     LastCopy,
-    /// The group has no leader, or the remaining voters would lack a reachable majority that has
-    /// all retained events.
+    /// The member does not reach a majority of the other voters.
     NoQuorum,
+    /// The member is not connected to a leader.
+    NoLeader,
+    /// The leader has not cleared the member in time, for a reason that the member does not know.
+    Unconfirmed,
 }
 
 /// The reason why a leadership transfer has failed.

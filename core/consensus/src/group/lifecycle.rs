@@ -154,10 +154,11 @@ impl Lifecycle {
             };
             if now >= deadline || last_copy.is_some_and(is_alone) {
                 self.leave_by = None;
-                node.ctx.event(Event::LeaveRefused(match last_copy {
+                let refusal = match last_copy {
                     Some(_) => LeaveRefusal::LastCopy,
-                    None => LeaveRefusal::NoQuorum,
-                }));
+                    None => observed_obstacle(ctx, member),
+                };
+                node.ctx.event(Event::LeaveRefused(refusal));
                 self.announce_intent(now, node, stage);
                 // A member without a generation has no timer that would cause another turn.
                 stage.update_claim(node);
@@ -178,6 +179,25 @@ fn is_available(peer: &RaftPeer) -> bool {
     peer.intent.stays() && peer.liveness != Liveness::Unreachable
 }
 
+/// Returns the reason for a request to leave that has timed out, as far as this node can see one.
+fn observed_obstacle(ctx: &Context, member: Option<&GroupMember>) -> LeaveRefusal {
+    let Some(raft) = member.map(GroupMember::raft) else {
+        return LeaveRefusal::NoLeader;
+    };
+    let voters = raft.configuration().voters.iter();
+    let remaining = Vec::from_iter(voters.filter(|it| **it != ctx.me()));
+    let reachable = remaining.iter().filter_map(|it| ctx.peer(it));
+    let reachable = reachable.filter(|it| it.liveness != Liveness::Unreachable);
+    // Only a voter has a bond with every other voter.
+    if raft.is_voter() && !remaining.is_empty() && 2 * reachable.count() <= remaining.len() {
+        LeaveRefusal::NoQuorum
+    } else if raft.reachable_leader(ctx).is_none() {
+        LeaveRefusal::NoLeader
+    } else {
+        LeaveRefusal::Unconfirmed
+    }
+}
+
 /// Returns whether this node can end permanently without harming the group.
 fn may_leave(ctx: &Context, member: Option<&GroupMember>) -> bool {
     let is_cleared = member.is_some_and(|it| it.raft().is_cleared(ctx, Intent::Leaving));
@@ -188,7 +208,7 @@ fn may_leave(ctx: &Context, member: Option<&GroupMember>) -> bool {
     let Some((member, raft)) = member.map(|it| (it, it.raft())) else {
         return true;
     };
-    let has_no_vote = !raft.is_voter() && raft.is_stable();
+    let has_no_vote = raft.is_removed();
     // Even a learner must be cleared first, because the leader may already have appended the
     // learner's promotion.
     if has_no_vote && is_cleared {

@@ -529,6 +529,7 @@ impl GroupMember {
             } => raft.on_quiesce(ctx, now, from, term, round, timeout),
             Message::Leave => raft.on_leave(ctx, now, from),
             Message::Cleared(intent) => raft.on_cleared(ctx, from, intent),
+            Message::Removed(index) => raft.on_removed(index),
 
             Message::Forward { batches } => {
                 let valid = batches.into_iter().filter(Batch::is_valid);

@@ -294,6 +294,10 @@ pub enum Message {
     /// These generations were deleted. Sent by a member that learns of its generation's deletion,
     /// and in response to hellos and recovery probes. Processed in any generation and incarnation.
     Deleted(Box<Deletions>),
+    /// The leader's latest configuration has this index, is committed, and does not include the
+    /// addressee. Precedes [`Cleared`](Self::Cleared) if the addressee is leaving, and may be unable
+    /// to store that configuration.
+    Removed(Index),
 }
 
 /// A message that probes the surviving state of a generation without a leader.
@@ -389,7 +393,8 @@ impl Message {
             Self::StateDigest {
                 digest: ReplicaDigest::StateFingerprint(..) | ReplicaDigest::EventOrder(_),
                 ..
-            } => WireVersion::V18,
+            }
+            | Self::Removed(_) => WireVersion::V18,
             _ => WireVersion::V17,
         }
     }

@@ -51,7 +51,8 @@ use crate::context::Context;
 use crate::driver::{Claim, Event, Identity, MemberOptions, Output};
 use crate::entries::{Rules, SessionOwner, SharedOptions};
 use crate::ids::{Generation, Index, Member};
-use crate::messages::{Hello, Message, ProbeMessage, SurvivingState};
+use crate::limits::DiskLevel;
+use crate::messages::{Hello, Intent, Message, ProbeMessage, SurvivingState};
 use crate::replica::Replica;
 
 /// The components of a node that outlive a generation. Each one has private fields.
@@ -212,7 +213,16 @@ impl LocalNode {
             // Send the hello only after earlier writes are durable. The hello promises that this
             // incarnation will not help to form another generation, and a crash must not undo that
             // promise.
-            ctx.disk.send_durably(id, envelope, &mut ctx.outputs);
+            //
+            // Liveness: the other writes may never complete on a full disk, and the leader must
+            // still learn that the member is leaving.
+            let leaves_full_disk = ctx.profile.intent == Intent::Leaving
+                && ctx.limits.disk.level == DiskLevel::Exhausted;
+            if leaves_full_disk && ctx.is_identity_stored() {
+                ctx.outputs.push_back(Output::Send(id, envelope));
+            } else {
+                ctx.disk.send_durably(id, envelope, &mut ctx.outputs);
+            }
         }
     }
 

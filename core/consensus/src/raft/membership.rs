@@ -18,7 +18,7 @@ use super::target::{Contender, Rank, target};
 use crate::config::LeadershipPreference;
 use crate::context::{Context, Liveness};
 use crate::entries::{Payload, is_majority};
-use crate::ids::Member;
+use crate::ids::{Index, Member};
 use crate::messages::{Intent, Message};
 
 /// The time for which a verification lets a member leave. A verification can take longer than a
@@ -505,10 +505,20 @@ impl Raft {
                 .leader_state_mut()
                 .is_some_and(|it| it.notified.insert((member, intent)))
             {
+                if intent == Intent::Leaving && self.may_lack_configuration(ctx, &member) {
+                    ctx.send_to(member, Message::Removed(self.log.configured_at()));
+                }
                 ctx.send_to(member, Message::Cleared(intent));
             }
         }
         awaits_replies
+    }
+
+    /// Returns whether the latest configuration may not reach the log of `member` soon.
+    fn may_lack_configuration(&self, ctx: &Context, member: &Member) -> bool {
+        let progress = self.leader_state().and_then(|it| it.progress.get(member));
+        self.is_disk_full(ctx, member)
+            || progress.is_some_and(|it| it.state == ProgressState::CatchingUp)
     }
 
     /// Returns whether `learner` is on probation, and the group may tolerate more failures once the
@@ -636,6 +646,25 @@ impl Raft {
         }
     }
 
+    /// Handles a leader's report that the committed configuration at `index` omits this member.
+    pub(crate) fn on_removed(&mut self, index: Index) {
+        self.removed_at = self.removed_at.max(Some(index));
+    }
+
+    /// Returns whether the latest configuration that this member knows of is committed and omits it.
+    pub(crate) fn is_removed(&self) -> bool {
+        // Safety: a report can arrive after the member has been promoted again. A promotion
+        // requires that the member has stored its removal, so a log that lacks the reported
+        // configuration rules that out. A later configuration in the log takes precedence.
+        let is_current = |index: Index| {
+            self.log.configured_at() <= index || mutant!(self.config, StaleRemovalTrusted)
+        };
+        // Liveness: a member with a full disk may never store its removal.
+        let is_reported =
+            self.removed_at.is_some_and(is_current) && !mutant!(self.config, LeaverAwaitsOwnLog);
+        is_reported || (!self.is_voter() && self.is_stable())
+    }
+
     /// Returns whether this member may proceed with `intent`.
     pub(crate) fn is_cleared(&self, ctx: &Context, intent: Intent) -> bool {
         ctx.profile.intent == intent && self.cleared == Some(intent)
@@ -674,5 +703,44 @@ impl Raft {
             // No commit waits for the learner any longer.
             leading.progress.remove(&from);
         }
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use smalti_base::Mutant;
+
+    use super::*;
+    use crate::entries::Entry;
+    use crate::ids::Term;
+    use crate::raft::test_samples as samples;
+
+    fn assert_a_later_promotion_takes_precedence(mutant: Option<Mutant>) {
+        let (mut ctx, mut raft) = samples::member(&[]);
+        raft.config.mutant = mutant;
+        let mut promoted = raft.configuration().clone();
+        promoted.voters.insert(raft.me);
+        let configuration = |index| Entry {
+            term: Term(2),
+            index: Index(index),
+            payload: Payload::Configuration(promoted.clone()),
+        };
+        raft.append_entries(&mut ctx, vec![configuration(2)]);
+        assert!(!raft.is_removed());
+        raft.on_removed(Index(3));
+        assert!(raft.is_removed());
+        raft.append_entries(&mut ctx, vec![configuration(3), configuration(4)]);
+        assert!(!raft.is_removed(), "a voter trusts a stale removal");
+    }
+
+    #[test]
+    fn a_reported_removal_counts_until_the_log_has_a_later_configuration() {
+        assert_a_later_promotion_takes_precedence(None);
+    }
+
+    #[test]
+    #[should_panic(expected = "stale removal")]
+    fn trusting_a_stale_removal_is_detected() {
+        assert_a_later_promotion_takes_precedence(Some(Mutant::StaleRemovalTrusted));
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct Raft {
     pub(super) config: Config,
     /// The intent for which a leader has confirmed that the required voter changes are complete.
     pub(super) cleared: Option<Intent>,
+    /// The index of a committed configuration without this member, which a leader has reported.
+    pub(super) removed_at: Option<Index>,
     pub(super) me: Member,
     /// The last log index at the start of this run.
     recovered: Index,
@@ -103,6 +105,7 @@ impl Raft {
         let mut raft = Self {
             config: ctx.config.clone(),
             cleared: None,
+            removed_at: None,
             me: ctx.me(),
             recovered: log.last().index,
             term: ctx.hard_state().term,

@@ -455,6 +455,16 @@ pub trait StorageEngine: Send {
     ///
     /// Fails if the deletion cannot be written.
     fn forget(&mut self, group: &GroupId) -> Result<(), StorageError>;
+
+    /// Makes the [deletions](Self::forget) durable after a sync has failed for lack of space. The
+    /// default implementation repeats the sync.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the disk fails, or if even the deletions require space.
+    fn sync_deletions(&mut self) -> Result<(), StorageError> {
+        self.sync()
+    }
 }
 
 smalti_base::classify! { type StorageError { _ => Io, } }

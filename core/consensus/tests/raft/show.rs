@@ -59,6 +59,7 @@ pub(crate) const fn kind(message: &Message) -> &'static str {
             ProbeMessage::Response { .. } => "answer",
         },
         Message::Cleared(_) => "cleared",
+        Message::Removed(_) => "removed",
         Message::Leave => "farewell",
         Message::Delete => "delete",
         Message::Deleted(_) => "deleted",
@@ -212,6 +213,7 @@ impl Names {
                 format!("{kind} {number} of {}{none}", position(*at))
             }
             Message::Cleared(intent) => format!("{kind} {intent:?}"),
+            Message::Removed(index) => format!("{kind} at {}", index.0),
             Message::FetchState { above } => {
                 let above = above
                     .as_ref()

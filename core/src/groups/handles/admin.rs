@@ -392,8 +392,9 @@ impl GroupAdmin {
     /// member. An in-memory group ends when its last member leaves.
     ///
     /// # Errors
-    /// Fails if this node has the last durable copy, or if the remaining voters would lack a
-    /// reachable majority. Before it fails, the call waits up to the [graceful departure
+    /// Fails if this node has the last durable copy, or if no leader confirms the departure, for
+    /// example because the remaining voters would lack a reachable majority. A full disk does not
+    /// prevent it. Before it fails, the call waits up to the [graceful departure
     /// window](crate::discovery::Config::graceful_departure_window) for the situation to change. It
     /// fails without waiting if no other member could take the data. After an error, nothing has
     /// been deleted and the node remains a member. Use [`delete`](Self::delete) to remove the last

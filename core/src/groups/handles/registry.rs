@@ -229,7 +229,7 @@ impl Groups {
     /// [lost its quorum](crate::groups::GroupStatus::quorum_lost). A running member stops with
     /// [`Stopped::Left`]. The node can then join the group as a new member, which a
     /// [host](crate::Network::host) does automatically. The call succeeds if the node has no copy,
-    /// and a member that is waiting for the group continues to wait.
+    /// and a member that is waiting for the group continues to wait. It needs no free disk space.
     ///
     /// # Errors
     /// - [`ErrorKind::FailedPrecondition`] if the member is running, is not suspended, and has not

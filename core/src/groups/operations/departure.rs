@@ -157,10 +157,19 @@ fn explain(refusal: LeaveRefusal) -> Error {
         ),
         LeaveRefusal::NoQuorum => Error::new(
             ErrorKind::Unavailable,
-            "the remaining voters would lack a majority; restart or replace the unreachable voters \
-             first, or run `smalti group remove`; if voters report missing events, start a member \
-             that has a copy, or run `smalti group declare-lost`; if all voters are healthy, the \
-             leader is still verifying its copy, so try again",
+            "this node does not reach a majority of the remaining voters; restart or replace the \
+             unreachable voters first, or run `smalti group remove`",
+        ),
+        LeaveRefusal::NoLeader => Error::new(
+            ErrorKind::Unavailable,
+            "this node is not connected to a leader; try again, or run `smalti inspect` for the \
+             reason",
+        ),
+        LeaveRefusal::Unconfirmed => Error::new(
+            ErrorKind::Unavailable,
+            "the leader has not confirmed the departure in time; try again, because it may still \
+             be verifying its copy; if `smalti inspect` reports missing events, start a member \
+             that has a copy, or run `smalti group declare-lost`",
         ),
     }
 }

@@ -340,6 +340,11 @@ impl SnapshotFiles {
         !self.obsolete.is_empty() || self.abandoned_downloads().next().is_some()
     }
 
+    /// Removes a discarded file before the next commit. No restart may load its snapshot.
+    pub(super) fn remove_early(&self, number: u64) -> io::Result<()> {
+        remove_if_present(&*self.disk, &name_of(number))
+    }
+
     /// Removes the discarded files. No durable manifest may refer to them.
     pub(super) fn remove_obsolete(&mut self) -> io::Result<()> {
         while let Some(number) = self.obsolete.last() {

@@ -10,6 +10,7 @@
 //! 4. Invalid data before the commit marker is damage, and invalid data after it is a torn write.
 //! 5. After a failed write or sync, the same bytes are written again.
 //! 6. The identity lists a segment or a group before any of its writes is acknowledged.
+//! 7. A group that the identity marks as erased is deleted, whatever its heads say.
 //!
 //! | Module | Contents |
 //! | --- | --- |
@@ -34,6 +35,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use smalti_base::id::{GroupId, NetworkId, SecretKey};
+use smalti_base::mutant;
 use smalti_consensus::ids::{Index, Position};
 use smalti_consensus::limits::DiskLimits;
 use smalti_consensus::storage::{
@@ -63,6 +65,10 @@ const FREE_MIN: u64 = 4 << 10;
 
 /// The typical size of a head in bytes.
 const HEAD_LEN: u64 = 256;
+
+/// The descriptor that marks a group as erased until the log has the space for its deletion. It is
+/// shorter than any real one, so the identity files do not grow.
+const ERASED: &[u8] = &[0xff];
 
 fn log_repaired(disk: &dyn Disk, file: &str) {
     let directory = disk.describe();
@@ -114,6 +120,8 @@ pub struct Wal {
     descriptors: BTreeMap<GroupId, Bytes>,
     /// The groups whose heads the next commit writes.
     changed: BTreeSet<GroupId>,
+    /// The groups whose deletion is not committed yet, each with the file of its snapshot.
+    forgotten: BTreeMap<GroupId, Option<u64>>,
     /// Whether the identity may lack the active segment, or list other groups.
     is_identity_outdated: bool,
     /// The remaining records of the segment that is being cleaned, the last one first.
@@ -160,6 +168,12 @@ impl Wal {
         }
         let mut wal = Self::recover(disk, identity, &names, options.segment_len).map_err(failed)?;
         wal.is_new = is_new;
+        // Safety: the deletion was acknowledged, and the group's files may be gone.
+        for (id, descriptor) in wal.descriptors.clone() {
+            if descriptor == ERASED && !mutant!(ErasedCopyRecovered) {
+                wal.forget(&id)?;
+            }
+        }
         wal.sync()?;
         Ok(wal)
     }
@@ -223,6 +237,7 @@ impl Wal {
             unreported_damage: damaged.len() as u64,
             changed: groups.keys().copied().collect(),
             groups,
+            forgotten: BTreeMap::new(),
             is_identity_outdated: true,
             to_relocate: Vec::new(),
             is_cleaning_paused: false,
@@ -287,6 +302,7 @@ impl Wal {
             let groups = self.groups.keys().map(|id| (*id, descriptor(id))).collect();
             self.identity.update(&*self.disk, end.segment, groups)?;
             self.is_identity_outdated = false;
+            self.forgotten.clear();
         }
         Ok(())
     }
@@ -470,11 +486,31 @@ impl StorageEngine for Wal {
         self.files.discard_downloads(id);
         self.descriptors.remove(id);
         if let Some(mut group) = self.groups.remove(id) {
+            self.forgotten.insert(*id, group.head.snapshot_file());
             group.clear(&mut self.segments, &mut self.files);
             self.changed.insert(*id);
             self.is_identity_outdated = true;
         }
         Ok(())
+    }
+
+    /// Marks the groups in the identity files, which are overwritten in place, and then removes
+    /// their snapshots. The next commit that succeeds replaces the marks with deletions.
+    fn sync_deletions(&mut self) -> Result<(), StorageError> {
+        self.check_open()?;
+        if self.forgotten.is_empty() {
+            return Ok(());
+        }
+        let failed = |error| disk_error(&error, WRITING);
+        let mut groups = self.identity.groups().clone();
+        let marks = self.forgotten.keys();
+        groups.extend(marks.map(|id| (*id, Bytes::from_static(ERASED))));
+        let newest = self.identity.newest_segment();
+        let updated = self.identity.update(&*self.disk, newest, groups);
+        updated.map_err(failed)?;
+        let mut files = self.forgotten.values().flatten();
+        let removed = files.try_for_each(|number| self.files.remove_early(*number));
+        removed.map_err(failed)
     }
 }
 

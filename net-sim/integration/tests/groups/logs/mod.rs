@@ -30,6 +30,7 @@ mod exits;
 mod failover;
 #[cfg(feature = "long")]
 mod full_disks;
+mod full_volumes;
 #[cfg(feature = "long")]
 mod mutants;
 #[cfg(feature = "long")]
@@ -44,6 +45,7 @@ mod reused_offsets;
 mod slow_paths;
 #[cfg(feature = "long")]
 mod storage;
+mod ticket_checks;
 #[cfg(feature = "long")]
 mod worker_loop;
 
