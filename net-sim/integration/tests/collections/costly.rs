@@ -83,18 +83,18 @@ fn long_values_count_for_more() {
     run(async |node| {
         let map = Map::<u32, String>::builder(&node, "map");
         let map = map.online_writer().await?;
-        let insert_if_absent = |count| {
+        let remove_absent = |count| {
             let mut batch = map.batch();
             for key in 1..=count {
-                batch.insert_if_absent(key, String::new());
+                batch.remove(key);
             }
             map.commit(batch)
         };
         map.insert(0, String::new()).await?;
-        assert!(!uses_job(insert_if_absent(1_000)).await);
+        assert!(!uses_job(remove_absent(1_000)).await);
         map.insert(0, "x".repeat(100_000)).await?;
-        assert!(uses_job(insert_if_absent(1_000)).await);
-        assert!(!uses_job(insert_if_absent(10)).await);
+        assert!(uses_job(remove_absent(1_000)).await);
+        assert!(!uses_job(remove_absent(10)).await);
         Ok(())
     });
 }
