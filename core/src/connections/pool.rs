@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use smalti_base::id::PeerId;
+use smalti_base::id::{Incarnation, PeerId};
 use smalti_base::sync::IgnorePoison;
 use smalti_base::tie_break::Candidate;
 use smalti_base::time::Instant;
@@ -206,6 +206,20 @@ impl ConnectionPool {
         }
     }
 
+    /// Closes the connection for calls to `peer`, if it belongs to another incarnation.
+    ///
+    /// A handshake for any protocol ends the suspicion of a crashed peer. Calls would then be
+    /// written to the connection of its previous process, and have an unknown outcome.
+    fn notice_restart(&self, peer: PeerId, incarnation: Incarnation) {
+        let protocol = FUNCTIONS_ALPN;
+        self.update(SlotKey { peer, protocol }, |now, slot| {
+            let is_dead = |it: &&Arc<AdmittedConnection>| it.peer_hello.incarnation != incarnation;
+            if let Some(dead) = slot.current().filter(is_dead) {
+                slot.handle(now, SlotInput::Lost(dead.number));
+            }
+        });
+    }
+
     /// See [`PoolSlot::acquire`].
     pub(super) fn acquire(self: &Arc<Self>, key: SlotKey) -> Result<Acquired, LinkError> {
         self.notice_pause();
@@ -253,6 +267,7 @@ impl ConnectionPool {
     ) -> Arc<AdmittedConnection> {
         // The pause has ended before this connection was established.
         self.notice_pause();
+        self.notice_restart(connection.peer(), peer_hello.incarnation);
         let candidate = Candidate {
             incarnation: peer_hello.incarnation,
             side: connection.side(),

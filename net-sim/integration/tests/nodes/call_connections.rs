@@ -76,6 +76,26 @@ fn a_call_after_a_long_pause_uses_a_new_connection() {
 }
 
 #[test]
+fn a_call_to_a_restarted_handler_uses_a_new_connection() {
+    let call = async |network: Network| {
+        let ping = Ping::caller(&network).build();
+        sleep(4 * SECOND).await;
+        ping.call(()).await?;
+        // The handler has rejoined by then, but no keep-alive has revealed the dead connection.
+        sleep(2_500 * MILLISECOND).await;
+        Ok(ping.call(()).await?)
+    };
+    let simulation = simulation(0).with_stable_keys().host("caller", call);
+    let simulation = simulation.service("handler", serve);
+    let simulation = simulation.script(async |control| {
+        control.sleep(5 * SECOND).await;
+        control.crash("handler");
+        control.restart("handler");
+    });
+    simulation.run().unwrap();
+}
+
+#[test]
 fn neither_an_unread_reply_nor_a_crashed_caller_delays_a_shutdown() {
     let handle = async |network: Network| {
         let _handler = Ping::handler(&network).serve(async |(), _| Ok(()))?;
