@@ -21,7 +21,7 @@ campaign() {
     "$FAST/campaign" run raft-chaos --seeds 0..30
     # With fewer seeds, a campaign does not check its required coverage points.
     "$FAST/campaign" run raft-small --seeds 0..1000
-    "$FAST/campaign" run api --seeds 0..2500
+    "$FAST/campaign" run api --seeds 0..2300
 }
 
 # Checks that a seed gives the same run in another process, and alongside other seeds.

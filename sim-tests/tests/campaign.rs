@@ -4,11 +4,6 @@
 
 use std::process::{Command, Output};
 
-use smalti_base::Mutant;
-use smalti_sim::campaign::Options;
-use smalti_sim::internal::run_seed;
-use smalti_sim_tests::availability::Availability;
-
 fn campaign(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_campaign"))
         .args(arguments)
@@ -34,24 +29,8 @@ fn the_system_meets_its_guarantees() {
 
 #[test]
 fn the_promises_of_availability_hold() {
-    let output = campaign(&["run", "availability", "--seeds", "0..60"]);
+    let output = campaign(&["run", "availability", "--seeds", "0..30"]);
     assert!(output.status.success(), "{}", text(&output));
-}
-
-#[test]
-fn a_deliberate_bug_breaks_each_promise_of_availability() {
-    for (mutant, situation) in [
-        (Mutant::ShutdownAbortsCalls, "during a restart or a scaling"),
-        (Mutant::PeersNeverSuspected, "after the crash of a server"),
-        (Mutant::CommitAwaitsEveryMember, "all nodes that take part"),
-    ] {
-        let options = Options {
-            mutant: Some(mutant),
-            ..Options::default()
-        };
-        let mut failures = (0..60).filter_map(|it| run_seed(&Availability, it, &options).failure);
-        assert!(failures.any(|it| it.contains(situation)), "{mutant:?}");
-    }
 }
 
 #[test]

@@ -25,7 +25,7 @@ const BALANCED: &str = "balanced";
 const DIRECT: &str = "direct";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which a function runs, so that a shutdown or a crash can interrupt it.
-const WORK: Duration = Duration::from_millis(50);
+const WORK: Duration = Duration::from_millis(300);
 
 type Requests<'a> = Vec<LocalBoxFuture<'a, ()>>;
 
@@ -93,6 +93,12 @@ impl AppProcess {
         let mut operation = self.run.begin(OperationLabel { name, host }, parties);
         operation.timed.is_first = operation.timed.began < self.started + SECOND;
         operation
+    }
+
+    fn begin_call(&self, name: &'static str, parties: Parties) -> CheckedOperation<'_> {
+        let mut call = self.begin(name, parties);
+        call.timed.work = WORK;
+        call
     }
 
     /// Checks an operation on the group of `service`.
@@ -273,7 +279,7 @@ impl AppProcess {
     fn use_calls(&self) -> Requests<'_> {
         let single = self.caller(BALANCED).build();
         let call_once = move || {
-            let call = self.begin("call", Parties::AnyServer);
+            let call = self.begin_call("call", Parties::AnyServer);
             // A routed call cannot avoid a server because of its latency.
             let caller = match call.id % 2 {
                 0 => single.routed_by(call.id.to_le_bytes()),
@@ -286,7 +292,7 @@ impl AppProcess {
         };
         let call = |name, parties, caller: Caller<u64, (), String>| {
             self.repeat(move || {
-                let (call, caller) = (self.begin(name, parties), caller.clone());
+                let (call, caller) = (self.begin_call(name, parties), caller.clone());
                 async move {
                     let result = caller.call(call.id).await;
                     call.end(result)

@@ -36,6 +36,8 @@ pub(super) struct TimedOperation {
     pub(super) began: Duration,
     /// Whether the process has just started, so that it must first find its peers.
     pub(super) is_first: bool,
+    /// The time for which the function of a call runs, which is no pause.
+    pub(super) work: Duration,
 }
 
 /// The fault of a server.
@@ -109,8 +111,8 @@ impl Deadlines {
             .filter_map(|it| it.deadline(operation, ended))
             .max()
         {
-            Some(deadline) => (usual.0.max(deadline), Promise::Failover),
-            None => usual,
+            Some(deadline) => (usual.0.max(deadline) + operation.work, Promise::Failover),
+            None => (usual.0 + operation.work, usual.1),
         }
     }
 
@@ -168,6 +170,7 @@ mod tests {
             parties,
             began: began * SECOND,
             is_first: false,
+            work: Duration::ZERO,
         }
     }
 

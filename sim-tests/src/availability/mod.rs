@@ -16,6 +16,8 @@ mod deadlines;
 mod disruptions;
 mod run;
 mod setup;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 

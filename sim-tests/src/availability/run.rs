@@ -143,6 +143,7 @@ impl AvailabilityRun {
                 parties,
                 began: self.now(),
                 is_first: false,
+                work: Duration::ZERO,
             },
         }
     }
