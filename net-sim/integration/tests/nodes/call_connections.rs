@@ -82,7 +82,7 @@ fn a_call_to_a_restarted_handler_uses_a_new_connection() {
         sleep(4 * SECOND).await;
         ping.call(()).await?;
         // The handler has rejoined by then, but no keep-alive has revealed the dead connection.
-        sleep(2_500 * MILLISECOND).await;
+        sleep(1_500 * MILLISECOND).await;
         Ok(ping.call(()).await?)
     };
     let simulation = simulation(0).with_stable_keys().host("caller", call);
