@@ -206,6 +206,7 @@ classify! {
         | Self::MissingWriteKey
         | Self::MissingTicket
         | Self::CannotCheckTickets
+        | Self::NodeLacksTicket
         | Self::ReadOnly => PermissionDenied,
         Self::RulesTooOld => Incompatible,
         Self::NotAMember

@@ -48,7 +48,9 @@ impl Protocol for AdminProtocol {
                 ..
             })
             | AdminMessage::Answer(Err(
-                OperationRefused::RulesTooOld | OperationRefused::TicketCheckTimedOut,
+                OperationRefused::RulesTooOld
+                | OperationRefused::TicketCheckTimedOut
+                | OperationRefused::NodeLacksTicket,
             )) => WireVersion::V18,
             _ => WireVersion::V17,
         }

@@ -226,4 +226,8 @@ pub enum OperationRefused {
     /// may be valid.
     #[error("the check of a ticket has timed out; check the connection to the node, and retry")]
     TicketCheckTimedOut,
+    /// The group requires a ticket, and the node that has received the command lacks a valid one.
+    /// The command had no effect.
+    #[error("the node has no valid ticket for the group; renew it, or use another node")]
+    NodeLacksTicket,
 }

@@ -89,6 +89,8 @@ async fn delete(table: &MemberTable, group: GroupId) -> Result<(), OperationRefu
         .map_err(|error| {
             if error.may_have_applied() {
                 OperationRefused::NotCommitted
+            } else if error.kind() == ErrorKind::PermissionDenied {
+                OperationRefused::NodeLacksTicket
             } else {
                 OperationRefused::NotAMember
             }

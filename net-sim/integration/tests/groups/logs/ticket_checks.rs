@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use futures_util::future::join;
+use smalti_core::admin::Operation;
 use smalti_core::collections::{CollectionConfig, Map};
 use smalti_core::internal::OperationRefused;
 use smalti_core::tickets::{Holder, Ticket, TicketClass, TicketPredicate};
@@ -77,6 +78,26 @@ fn a_client_waits_while_the_only_member_has_no_ticket() {
         let (opened, renewed) = join(soon(builder(&client).client()), renewal).await;
         renewed?;
         opened?.insert(1, 1).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_node_without_a_ticket_names_that_cause_if_an_operator_deletes_the_group() {
+    run(1, async |cluster| {
+        let [member, operator] = ["a", OUTSIDER].map(|host| cluster.node(host));
+        member.discovery().add_ticket(ticket())?;
+        operator.discovery().add_ticket(ticket())?;
+        let builder = Map::<u8, u8>::builder(&member, "map").with_config(for_staff());
+        let map = soon(builder.online_writer()).await?;
+        member.discovery().remove_tickets_of(STAFF);
+        sleep(2 * SECOND).await;
+        // Like the CLI, this operator has no validator for the node's tickets.
+        let credentials = durable().credentials("map", map.group_id());
+        let admin = operator.admin();
+        let delete = admin.operate(member.local().id(), credentials, Operation::Delete);
+        let refused = Error::from(OperationRefused::NodeLacksTicket);
+        assert_eq!(soon(delete).await, Err(refused));
         Ok(())
     });
 }
