@@ -133,8 +133,8 @@ impl Disk for OsDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.path(name)?;
         // Freeing the blocks of a large file takes long, and happens when its last handle is
-        // closed. Another thread closes it, so that the store's writes do not wait. An application's
-        // next write may need the space, so this does not apply to a subdirectory.
+        // closed. Another thread closes it, so that the store's writes do not wait. An
+        // application's next write may need the space, so this does not apply to a subdirectory.
         let is_large = |file: &File| file.metadata().is_ok_and(|it| it.len() > LARGE_FILE_LEN);
         let large = self.lock.as_ref().and_then(|_| File::open(&path).ok());
         let large = large.filter(is_large);

@@ -41,7 +41,7 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &system::System,
     #[cfg(feature = "all-scenarios")]
-    &availability::Availability,
+    &availability::AvailabilityScenario,
     #[cfg(feature = "all-scenarios")]
     &api::ALL,
     #[cfg(feature = "all-scenarios")]

@@ -244,9 +244,9 @@ impl ReplicatedState for CollectionReplica {
         if let Some(version) = version {
             machine.begin_history(version.index);
         }
-        let superseded = self.shared.snapshot.publish(machine, version);
-        if superseded.exceeds(self.drop_budget) {
-            drop(DeferredDrop::new(superseded, &self.shared.spawner));
+        let outdated = self.shared.snapshot.publish(machine, version);
+        if outdated.exceeds(self.drop_budget) {
+            drop(DeferredDrop::new(outdated, &self.shared.spawner));
         }
     }
 

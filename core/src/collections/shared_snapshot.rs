@@ -71,14 +71,14 @@ pub(super) struct PublishedState {
 }
 
 /// The data that a publication has replaced, which may be the last owner of many elements.
-pub(super) struct Superseded {
+pub(super) struct OutdatedContents {
     view: Option<ErasedView>,
     /// The copy of the history, if a job has held the state machine.
     history: Option<History<AnyChange>>,
     evicted: Vec<Arc<HistoryEntry<AnyChange>>>,
 }
 
-impl Superseded {
+impl OutdatedContents {
     /// Returns whether dropping the data can exceed the `budget`. Without a job, it frees only the
     /// elements that the member has changed within its budget.
     pub(super) fn exceeds(&self, mut budget: ApplyBudget) -> bool {
@@ -150,7 +150,7 @@ impl SharedSnapshot {
         &self,
         mut machine: Box<CollectionMachine>,
         version: Option<Version>,
-    ) -> Superseded {
+    ) -> OutdatedContents {
         let mut state = self.lock();
         state.applied = version;
         state.latest = version;
@@ -171,7 +171,7 @@ impl SharedSnapshot {
         state.machine = Some(machine);
         self.release(state);
         woken.into_iter().for_each(Waker::wake);
-        Superseded {
+        OutdatedContents {
             view,
             history,
             evicted,

@@ -204,10 +204,10 @@ impl MetricsSnapshot {
     ///
     /// A node that has not been ready yet waits until all groups that its application has opened
     /// can serve. It also waits for the groups that it only stores or
-    /// [hosts](crate::Network::host), unless they have had no leader for 10 s. A node without groups
-    /// waits for its [first peer](Self::awaits_first_peer). Afterwards, only a fault of this node
-    /// makes it unready, such as a stalled disk or a stopped member. A lost quorum does not, but
-    /// [`GroupMetrics::unavailable`] still reports it.
+    /// [hosts](crate::Network::host), unless they have had no leader for 10 s. A node without
+    /// groups waits for its [first peer](Self::awaits_first_peer). Afterwards, only a fault of this
+    /// node makes it unready, such as a stalled disk or a stopped member. A lost quorum does not,
+    /// but [`GroupMetrics::unavailable`] still reports it.
     ///
     /// The text is the body of `/readyz`. It has one line for each group that keeps the node from
     /// being ready, with the [reason](crate::groups::Unavailable) and the remedy.

@@ -27,9 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which a function runs, so that a shutdown or a crash can interrupt it.
 const WORK: Duration = Duration::from_millis(300);
 
-type Requests<'a> = Vec<LocalBoxFuture<'a, ()>>;
+type RequestLoops<'a> = Vec<LocalBoxFuture<'a, ()>>;
 
-struct AppProcess {
+struct RequestingProcess {
     run: AvailabilityRun,
     network: Network,
     replica: Replica,
@@ -39,7 +39,7 @@ struct AppProcess {
 pub(super) async fn main(run: AvailabilityRun, network: Network, replica: Replica) -> AppResult {
     run.faulty.borrow_mut().remove(replica.name());
     replica.set_ready(false);
-    let process = AppProcess {
+    let process = RequestingProcess {
         started: run.now(),
         run,
         network,
@@ -48,14 +48,14 @@ pub(super) async fn main(run: AvailabilityRun, network: Network, replica: Replic
     process.serve().await
 }
 
-impl Drop for AppProcess {
+impl Drop for RequestingProcess {
     fn drop(&mut self) {
         let node = self.run.nodes.borrow_mut().remove(self.replica.name());
         drop(node);
     }
 }
 
-impl AppProcess {
+impl RequestingProcess {
     async fn serve(&self) -> AppResult {
         let opened = try_join3(self.use_map(), self.use_log(), self.use_leases()).await?;
         let mut requests = Vec::from_iter(<[_; 3]>::from(opened).into_iter().flatten());
@@ -154,7 +154,7 @@ impl AppProcess {
         std::future::poll_fn(retain).boxed_local()
     }
 
-    async fn use_map(&self) -> Result<Requests<'_>, Error> {
+    async fn use_map(&self) -> Result<RequestLoops<'_>, Error> {
         const MAP: Service = Service::Map;
         if !self.run.setup.uses(MAP) {
             return Ok(Vec::new());
@@ -195,7 +195,7 @@ impl AppProcess {
         Ok(requests)
     }
 
-    async fn use_log(&self) -> Result<Requests<'_>, Error> {
+    async fn use_log(&self) -> Result<RequestLoops<'_>, Error> {
         let builder = Log::<u64>::builder(&self.network, "Log");
         Ok(match self.run.setup.uses(Service::Log) {
             false => Vec::new(),
@@ -204,7 +204,7 @@ impl AppProcess {
         })
     }
 
-    fn append_and_read<A: 'static>(&self, log: Log<u64, A>) -> Requests<'_> {
+    fn append_and_read<A: 'static>(&self, log: Log<u64, A>) -> RequestLoops<'_> {
         let retained = Self::retain(log.clone());
         let request = move || {
             let log = log.clone();
@@ -219,7 +219,7 @@ impl AppProcess {
         vec![self.repeat(request), retained]
     }
 
-    async fn use_leases(&self) -> Result<Requests<'_>, Error> {
+    async fn use_leases(&self) -> Result<RequestLoops<'_>, Error> {
         let builder = Leases::<u64>::builder(&self.network, "Leases");
         let setup = &self.run.setup;
         Ok(match setup.uses(Service::Leases) {
@@ -231,7 +231,7 @@ impl AppProcess {
     }
 
     /// Holds one lease throughout, and acquires and releases others.
-    fn hold_and_lock<A: 'static>(&self, leases: Leases<u64, (), A>) -> Requests<'_> {
+    fn hold_and_lock<A: 'static>(&self, leases: Leases<u64, (), A>) -> RequestLoops<'_> {
         const LEASES: Service = Service::Leases;
         let retained = Self::retain(leases.clone());
         let requests = async move {
@@ -276,7 +276,7 @@ impl AppProcess {
         self.network.functions().caller(function).exclude_local()
     }
 
-    fn use_calls(&self) -> Requests<'_> {
+    fn use_calls(&self) -> RequestLoops<'_> {
         let single = self.caller(BALANCED).build();
         let call_once = move || {
             let call = self.begin_call("call", Parties::AnyServer);

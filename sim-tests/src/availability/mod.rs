@@ -43,9 +43,9 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOSTS_MAX: usize = 21;
 
 /// The scenario `availability`.
-pub struct Availability;
+pub struct AvailabilityScenario;
 
-impl Scenario for Availability {
+impl Scenario for AvailabilityScenario {
     fn name(&self) -> &'static str {
         "availability"
     }

@@ -2,7 +2,7 @@
 
 use crate::config::Config;
 
-/// The number of steps is [`Config::inline_bytes_max`] divided by this number, and 8,192 by default.
+/// The number of steps is [`Config::inline_bytes_max`] divided by this number: 8,192 by default.
 const INLINE_BYTES_PER_STEP: u64 = 128;
 
 /// The smallest budget, with which a simulation still applies some entries without a job.

@@ -295,8 +295,8 @@ pub enum Message {
     /// and in response to hellos and recovery probes. Processed in any generation and incarnation.
     Deleted(Box<Deletions>),
     /// The leader's latest configuration has this index, is committed, and does not include the
-    /// addressee. Precedes [`Cleared`](Self::Cleared) if the addressee is leaving, and may be unable
-    /// to store that configuration.
+    /// addressee. Precedes [`Cleared`](Self::Cleared) if the addressee is leaving, and may be
+    /// unable to store that configuration.
     Removed(Index),
 }
 

@@ -651,7 +651,7 @@ impl Raft {
         self.removed_at = self.removed_at.max(Some(index));
     }
 
-    /// Returns whether the latest configuration that this member knows of is committed and omits it.
+    /// Returns whether the latest known configuration is committed and omits this member.
     pub(crate) fn is_removed(&self) -> bool {
         // Safety: a report can arrive after the member has been promoted again. A promotion
         // requires that the member has stored its removal, so a log that lacks the reported
@@ -711,14 +711,14 @@ mod tests {
     use smalti_base::Mutant;
 
     use super::*;
-    use crate::entries::Entry;
+    use crate::entries::{Configuration, Entry};
     use crate::ids::Term;
     use crate::raft::test_samples as samples;
 
     fn assert_a_later_promotion_takes_precedence(mutant: Option<Mutant>) {
         let (mut ctx, mut raft) = samples::member(&[]);
         raft.config.mutant = mutant;
-        let mut promoted = raft.configuration().clone();
+        let mut promoted = Configuration::clone(raft.configuration());
         promoted.voters.insert(raft.me);
         let configuration = |index| Entry {
             term: Term(2),

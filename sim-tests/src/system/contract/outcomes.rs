@@ -103,7 +103,7 @@ impl Contract {
     }
 
     /// Returns the excuse for an operation or a workload that has waited since `began`, or `None`
-    /// if the cluster has been healthy. The reconnections after a fault can cause further elections.
+    /// if the cluster has been healthy. Reconnections after a fault can cause further elections.
     pub(in crate::system) fn excuse_pause(&self, began: Duration) -> Option<Excuse> {
         let is_recent = |at: Option<Duration>| at.is_some_and(|at| began <= at + 2 * OUTAGE_MAX);
         let is_down = |it: &super::Server| it.has_failed() && !it.is_restarting;
