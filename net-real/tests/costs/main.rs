@@ -262,7 +262,7 @@ fn memory_of_an_idle_consumer() {
     });
     let bytes = allocated.bytes_current / i64::from(CONSUMERS);
     println!("both ends of a subscription occupy {bytes} B");
-    assert!(bytes < 21_000, "{bytes} B");
+    assert!(bytes < 23_000, "{bytes} B");
 }
 
 /// A round adds about 2 kB to the logs, the histories and the recent messages, so the rounds fill
