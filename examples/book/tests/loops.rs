@@ -76,6 +76,40 @@ mod calls {
     }
 }
 
+mod streamed_calls {
+    use futures_util::{StreamExt, stream};
+
+    use crate::faults::{REPLICAS, pause, progress, run};
+
+    example!("calls-download");
+
+    const FILE: &[u8] = b"one byte per second";
+
+    #[test]
+    fn downloads_are_complete() {
+        run(REPLICAS, async |network| {
+            let functions = network.functions();
+            let handler = functions.handler::<u64, Raw, Never>("fetch");
+            let _handler = handler.serve_many(|offset, _| {
+                stream::iter(&FILE[offset as usize..]).then(|byte| async move {
+                    pause().await;
+                    Ok(Raw::from(vec![*byte]))
+                })
+            })?;
+            let fetch = functions.caller("fetch").build();
+            loop {
+                match download(&fetch).await {
+                    Ok(file) => {
+                        assert_eq!(file, FILE);
+                        progress();
+                    }
+                    Err(_) => pause().await,
+                }
+            }
+        });
+    }
+}
+
 mod clients {
     use crate::faults::{REPLICAS, pause, run, with_writes};
 
