@@ -33,7 +33,7 @@ impl<T: Send + 'static> Drop for DeferredDrop<T> {
         if !mutant!(LargeContentsFreedInline) {
             // The work starts without a poll, and has no result.
             drop(run_blocking(&*self.spawner, "free contents", || {
-                drop(value)
+                drop(value);
             }));
         }
     }

@@ -294,7 +294,7 @@ impl LogState {
         self.groups
             .values_mut()
             .for_each(|group| group.arm(context));
-        context.retain_from(self.groups.values().map(|it| it.first_needed()).min());
+        context.retain_from(self.groups.values().map(ConsumerGroup::first_needed).min());
     }
 
     /// Ends the deliveries and backoffs that are due in the consumer group with the timer `id`.

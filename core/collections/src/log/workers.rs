@@ -409,7 +409,7 @@ impl<E: Clone> WorkerClient<E> {
     /// Returns the next time at which the client must be polled.
     #[must_use]
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let times = self.consumers.values().map(|it| it.next_return());
+        let times = self.consumers.values().map(LocalConsumer::next_return);
         let times = times.chain([self.session.poll_timeout(now)]).flatten();
         times.filter(|at| *at > now).min()
     }

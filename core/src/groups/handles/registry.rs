@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use smalti_base::Error;
+#[cfg(doc)]
+use smalti_base::ErrorKind;
 use smalti_base::id::{GroupId, SecretKey};
 use smalti_base::time::Duration;
 use smalti_consensus::bonds;
@@ -14,6 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connections::{Connections, Listener};
 use crate::discovery::Discovery;
+#[cfg(doc)]
+use crate::groups::Stopped;
 use crate::groups::admin::skipped::SkippedEntries;
 use crate::groups::bonds::links;
 use crate::groups::bonds::multiplexer::BondMultiplexer;

@@ -338,8 +338,10 @@ impl MemberTable {
                         member: entry.map(|it| it.member.clone()),
                         data: entry.and_then(|it| it.data.clone()),
                     };
-                    // Sending fails only if the interest is about to be dropped.
-                    let _ = state.waiting.remove(&id).map(|reply| reply.send(answer));
+                    if let Some(reply) = state.waiting.remove(&id) {
+                        // Sending fails only if the interest is about to be dropped.
+                        let _ = reply.send(answer);
+                    }
                     continue;
                 }
                 Output::ClearFailure => {

@@ -219,7 +219,7 @@ impl ReplicatedState for GuardedState {
 
     fn charge_commands(&self, commands: &mut dyn Iterator<Item = &[u8]>, budget: &mut ApplyBudget) {
         self.charge(budget, |budget| {
-            self.state.charge_commands(commands, budget)
+            self.state.charge_commands(commands, budget);
         });
     }
 

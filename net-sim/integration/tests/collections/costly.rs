@@ -2,6 +2,11 @@
 //!
 //! A job takes simulated time. Without one, a single in-memory member completes a write at once.
 
+#![expect(
+    clippy::disallowed_types,
+    reason = "the tests use tokio's clock, which is simulated"
+)]
+
 use std::time::Duration;
 
 use smalti_base::{Mutant, assert_noticed};

@@ -252,7 +252,7 @@ impl ExploredState {
             }
         }
         while let Some(output) = self.producer.machine.poll_output() {
-            self.carry_out(output, step);
+            self.carry_out(&output, step);
         }
         if is_sent {
             assert!(self.model.meets_condition(), "sent to nobody");
@@ -343,10 +343,10 @@ impl ExploredState {
         }
     }
 
-    fn carry_out(&mut self, output: Output<SubscriptionId>, step: ProducerStep) {
+    fn carry_out(&mut self, output: &Output<SubscriptionId>, step: ProducerStep) {
         let model = &mut self.model;
         let number_of = |id: SubscriptionId| (id.0 % 2) as usize;
-        match output {
+        match *output {
             Output::Accept(Acceptance { id, start, .. }) => {
                 let consumer = &mut model.consumers[number_of(id)];
                 assert_eq!((consumer.request, consumer.writer), (Some(id), None));
@@ -367,7 +367,7 @@ impl ExploredState {
                 assert!(model.is_retired, "needless refusal");
                 model.consumers[number_of(id)].request = None;
             }
-            Output::Closed(result) => {
+            Output::Closed(ref result) => {
                 assert!(!std::mem::replace(&mut model.is_drained, true));
                 let mut missed = (0..2).filter(|number| model.has_missed(*number));
                 match result {
