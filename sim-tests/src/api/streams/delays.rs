@@ -34,10 +34,12 @@ impl ObservedPair<'_> {
             return Ok(());
         };
         let started = journal.process(self.producer.process).started;
+        // The first `send` waits for every node with a consumer, so each of them takes part.
+        let awaited = journal.streams.consumers.iter().map(|it| it.process);
         let is_applicable = self.arrivals.contains_key(&0)
             && self.consumer.period.from.max(started).plus(DISCOVERY) <= self.producer.period.from
             && journal.is_light(first.period.until)
-            && !journal.hides_peers(self.producer.process, [self.consumer.process], first.period)
+            && !journal.hides_peers(self.producer.process, awaited, first.period)
             && !journal.is_disturbed(first.period);
         let limit = DELAY_MAX + FIRST_SEND_ROUND_TRIPS * journal.setup.longest_round_trip();
         if is_applicable && first.period.length() > limit {

@@ -14,6 +14,10 @@ use crate::api::reach::{CLOCK_STEP, DISCOVERY};
 
 /// The default of the limit on the queues of a producer.
 const QUEUE_LIMIT: usize = 64 << 20;
+/// The size of the messages that fill the buffer of a consumer.
+const BUFFER_LIMIT: usize = 16 << 20;
+/// The time for which a new producer waits for a consumer.
+const CONSUMER_WAIT: Duration = Duration::from_secs(10);
 /// The time without a read after which a consumer counts as stopped.
 const STOPPED_AFTER: Duration = Duration::from_secs(10);
 /// The time by which a stall can begin before its record, while a slow consumer pauses.
@@ -301,7 +305,10 @@ impl ObservedPair<'_> {
         let journal = self.journal;
         let process = self.producer.process;
         let consumer = [self.consumer.process];
-        if journal.is_saturated(queued) || journal.hides_peers(process, consumer, waiting) {
+        if journal.is_saturated(queued)
+            || journal.hides_peers(process, consumer, waiting)
+            || self.is_stalled_behind_predecessors(waiting)
+        {
             return Ok(Some(UNDISCOVERED_CONSUMER));
         }
         // The consumer may also have subscribed and then have lost the messages.
@@ -309,6 +316,17 @@ impl ObservedPair<'_> {
         let loss = self.check_cause(gap).ok();
         loss.filter(|_| !self.producer.has_closed_successfully() || !self.consumer.is_ordinary())
             .ok_or_else(|| self.violation(text, gap))
+    }
+
+    /// Returns whether the consumer has stopped reading while earlier producers of the same process
+    /// had filled its buffer, and the new producer has waited for it in vain.
+    fn is_stalled_behind_predecessors(&self, waiting: Period) -> bool {
+        let producers = self.journal.streams.producers.iter();
+        let earlier = producers
+            .filter(|it| it.process == self.producer.process && it.period.from < waiting.from);
+        waiting.length() + TIMER_SLACK >= CONSUMER_WAIT
+            && volume(earlier.flat_map(|it| &it.sent)) > BUFFER_LIMIT
+            && self.consumer.stalls.iter().any(|it| it.overlaps(waiting))
     }
 
     /// Checks that `close` and the consumer's events do not hide a gap.
