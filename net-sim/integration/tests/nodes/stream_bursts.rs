@@ -268,7 +268,8 @@ fn send_to_equally_slow_consumers(message_len: usize) -> Result<(), String> {
 
 #[test]
 fn equally_slow_consumers_lose_nothing() {
-    for message_len in [100_000, 16_000_000, 16 << 20] {
+    // With its header of five bytes, the last one is the largest possible message.
+    for message_len in [100_000, 16_000_000, (16 << 20) - 5] {
         let result = send_to_equally_slow_consumers(message_len);
         assert_eq!(result, Ok(()), "messages of {message_len} bytes");
     }

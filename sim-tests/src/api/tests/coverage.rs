@@ -139,9 +139,12 @@ fn code_of_test(exemption: &Exemption) -> String {
         (has("#[test]") || has("#[tokio::test")) && is_enabled && is_tested,
         "the default steps of .ci/run do not run {test}"
     );
-    let helpers = functions(&source).filter(|it| has_call(&function.code, it.name));
-    let helpers: String = helpers.map(|it| it.code).collect();
-    format!("{}\n{helpers}", function.code)
+    let mut code = function.code;
+    let mut helpers = Vec::from_iter(functions(&source).filter(|it| it.name != test));
+    while let Some(called) = helpers.iter().position(|it| has_call(&code, it.name)) {
+        code = format!("{code}\n{}", helpers.swap_remove(called).code);
+    }
+    code
 }
 
 /// Checks that `code` contains the calls, and returns `OWNER::METHOD` for each.

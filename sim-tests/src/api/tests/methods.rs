@@ -389,4 +389,15 @@ pub(super) const EXEMPT: &[Exemption] = &[
         test: "a_node_announces_the_ticket_that_it_has_installed",
         calls: &[calls("TdxHandle", "tdx.", "install_own_ticket")],
     },
+    // Local files involve no other node.
+    Exemption {
+        file: "net-sim/integration/tests/nodes/files.rs",
+        test: "files_work_on_the_simulated_disk",
+        calls: &[
+            calls("Files", "files.", "open open_or_create create create_new"),
+            calls("Files", "files.", "read write rename remove list"),
+            calls("File", "file.", "read_at write_at append set_len sync"),
+            calls("File", "await?.", "len"),
+        ],
+    },
 ];
