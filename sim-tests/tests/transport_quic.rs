@@ -89,7 +89,7 @@ mod simulated {
                         Box::pin(
                             limits::streams_open_while_only_their_opener_holds_earlier_ones(it),
                         )
-                    })
+                    });
                 },
                 "timed out waiting for the held streams",
             ),

@@ -116,7 +116,9 @@ impl Journal {
         }
         // A subscription can need over 10 s behind the data of an earlier producer.
         let is_unanswered = failure.message.contains("did not subscribe in time");
-        if is_unanswered && self.is_saturated(lifetime.from) {
+        let waiting = lifetime.from.until(lifetime.from.plus(CONSUMER_WAIT));
+        let is_stalled = |pair: &ObservedPair<'_>| pair.is_stalled_behind_predecessors(waiting);
+        if is_unanswered && (self.is_saturated(lifetime.from) || named.clone().any(is_stalled)) {
             return Ok(Some(UNDISCOVERED_CONSUMER));
         }
         if named.any(|pair| pair.is_faulty(lifetime)) {
