@@ -321,7 +321,7 @@ impl ObservedPair<'_> {
     }
 
     /// Returns whether the consumer has stopped reading while earlier producers of the same process
-    /// had filled its buffer, and the new producer has waited for it in vain.
+    /// had filled its buffer, and the wait of the new producer has timed out.
     fn is_stalled_behind_predecessors(&self, waiting: Period) -> bool {
         let producers = self.journal.streams.producers.iter();
         let earlier = producers
