@@ -19,7 +19,7 @@ const DETECTION: Duration = Duration::from_millis(1_500);
 /// The time after a crash by which the connections to the node have timed out.
 const CONNECTION_LOSS: Duration = Duration::from_millis(13_500);
 
-/// The nodes that take part in an operation, apart from its own.
+/// The other nodes on which an operation depends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Parties {
     /// The leader of a group, and any majority of its voters.

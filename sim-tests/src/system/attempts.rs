@@ -320,7 +320,7 @@ impl<'a> Actor<'a> {
     }
 
     /// Returns whether the process has been in service since `began`. An application receives no
-    /// requests before it is ready, and a shutdown ends the operations of its own node.
+    /// requests before it is ready, and a shutdown ends the operations on the node that stops.
     fn is_serving_since(self, began: Duration) -> bool {
         let host = host_index(self.replica.name());
         !is_terminated(self.replica) && !self.run.contract().was_starting(host, began)

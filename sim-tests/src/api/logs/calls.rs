@@ -186,7 +186,7 @@ impl AppProcess {
         let journal = &mut *self.journal();
         let period = from.until(journal.stamp());
         journal.coverage.reach(OPERATIONS);
-        // A shutdown ends the calls of its own node.
+        // A shutdown ends the calls on the node that stops.
         let has_stopped = journal.process(self.index).stopped <= period.until;
         if let Some(error) = result.as_ref().err().filter(|_| !has_stopped) {
             match journal.excuse_failover(period) {

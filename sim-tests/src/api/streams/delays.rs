@@ -34,7 +34,7 @@ impl ObservedPair<'_> {
             return Ok(());
         };
         let started = journal.process(self.producer.process).started;
-        // The first `send` waits for every node with a consumer, so each of them takes part.
+        // The first `send` waits for every node with a consumer, so each of them can delay it.
         let awaited = journal.streams.consumers.iter().map(|it| it.process);
         let is_applicable = self.arrivals.contains_key(&0)
             && self.consumer.period.from.max(started).plus(DISCOVERY) <= self.producer.period.from

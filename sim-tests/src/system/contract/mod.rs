@@ -7,7 +7,7 @@
 //!
 //! - A server is *healthy* if it is ready and reports no group as unavailable.
 //! - A server has *failed* from the start of a fault until it is healthy after that fault. After a
-//!   graceful restart, it has failed until it is ready, and excuses nothing by itself.
+//!   graceful restart, it has failed until it is ready, but the restart alone is no excuse.
 //! - A server has *lost its copy* if its disk is lost, or if its process ends and the groups are in
 //!   memory. It has a copy again once it is healthy.
 //! - Acknowledged writes may be lost only if more servers have failed than the table tolerates, and
