@@ -485,6 +485,7 @@ mutants! {
     ExpiryNotReported: "the expiry of a live peer's entry is reported as a departure",
     SyncIgnoresDigest: "a catalog sync exchanges different entries with equal versions",
     HandshakeNotSampled: "a handshake provides the first RTT sample of a peer",
+    NewcomerTrusted: "a sync with a new node does not count while one with an older node is pending",
     StoppedRelayUsed: "a node uses no path through a relay that has stopped",
     SyncOmitsTombstones: "a catalog sync includes tombstones",
     NewMessageSentToOldPeer: "a member receives no message of a later wire version than its own",

@@ -149,7 +149,7 @@ pub enum SyncState {
     Dialling,
     /// The node has no bootstrap peer, or has failed to sync with each of them.
     Isolated,
-    /// The node has completed a sync that it has started.
+    /// The node has completed a sync that it has started, and expects no better one.
     Synced,
 }
 

@@ -59,6 +59,7 @@ macro_rules! context {
     };
 }
 
+mod first_sync;
 // This module must be declared after the macro that it uses.
 mod leaving;
 
@@ -96,6 +97,8 @@ pub struct Discovery {
     sync_at: Instant,
     /// The peers to sync with as soon as a session is free.
     pending_syncs: VecDeque<PeerId>,
+    /// The latest time at which a completed sync counts as this node's first one.
+    synced_at: Instant,
     outputs: VecDeque<Output>,
     changed: CatalogChange,
     /// Whether other nodes have received this node's entry.
@@ -145,6 +148,7 @@ impl Discovery {
             publish_urgently: true,
             sync_at: now,
             pending_syncs: VecDeque::new(),
+            synced_at: Instant::FAR_FUTURE,
             outputs: VecDeque::new(),
             changed: CatalogChange::Content,
             is_known: false,
@@ -402,7 +406,7 @@ impl Discovery {
                 if is_up && summary != ctx.records.catalog().summary() {
                     self.sync_with(now, from);
                 } else if is_up {
-                    self.advance_sync(SyncState::Synced);
+                    self.synced_with(now, &from);
                 }
             }
             Message::Disconnect => self.views.disconnect(&mut context!(self, now), &from),
@@ -502,10 +506,10 @@ impl Discovery {
         let peer = ended.peer.id;
         // The peer of an incoming session may be another newcomer, which knows as little.
         if ended.is_outgoing {
-            self.advance_sync(match ended.failure {
-                None => SyncState::Synced,
-                Some(_) => SyncState::Isolated,
-            });
+            match ended.failure {
+                None => self.synced_with(now, &peer),
+                Some(_) => self.advance_sync(SyncState::Isolated),
+            }
         }
         if let Some(request) = ended.request {
             let result = match ended.failure.clone() {
@@ -532,12 +536,6 @@ impl Discovery {
             self.sync_at = self.sync_at.min(soon);
         } else {
             self.start_pending_syncs(now);
-        }
-    }
-
-    fn advance_sync(&mut self, state: SyncState) {
-        if self.records.advance_sync(state) {
-            self.change(CatalogChange::Content);
         }
     }
 
@@ -665,11 +663,7 @@ impl Discovery {
 
     /// Flushes the work that the components have queued while handling one input.
     fn flush(&mut self, now: Instant) {
-        if self.records.catalog().sync_state() == SyncState::Dialling
-            && self.views.has_bootstrap_failed()
-        {
-            self.advance_sync(SyncState::Isolated);
-        }
+        self.update_sync_state(now);
         while let Some(change) = self.views.poll_change() {
             match change {
                 NeighbourChange::Up(peer) => {
@@ -814,6 +808,7 @@ impl Machine for Discovery {
             .min((self.publish_at, "publish"))
             .min((self.records.next_purge(), "purge"))
             .min((self.sync_at, "compare"))
+            .min((self.synced_at, "first sync"))
             .min((self.sessions.deadline(), "session"))
             .min((self.prober.deadline(), "probe"))
             .min((self.leave_deadline(), "leave"))

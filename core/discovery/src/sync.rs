@@ -108,8 +108,14 @@ impl Sessions {
     }
 
     pub(super) fn outgoing(&self) -> usize {
-        let is_outgoing = |id: &&SessionId| matches!(id, SessionId::Outgoing(_));
-        self.sessions.keys().filter(is_outgoing).count()
+        self.outgoing_peers().count()
+    }
+
+    /// Returns the peer of each outgoing session.
+    pub(super) fn outgoing_peers(&self) -> impl Iterator<Item = &PeerId> {
+        let sessions = self.sessions.iter();
+        let outgoing = sessions.filter(|(id, _)| matches!(id, SessionId::Outgoing(_)));
+        outgoing.map(|(_, session)| &session.peer.id)
     }
 
     /// Opens a session with `peer`. Returns `false` if a limit is reached, or if a background sync

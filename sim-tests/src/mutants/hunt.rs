@@ -282,6 +282,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::DeadLetterUsesReserve
         | Mutant::DowntimeCountedTwice
         | Mutant::HandshakeNotSampled
+        | Mutant::NewcomerTrusted
         | Mutant::StoppedRelayUsed
         | Mutant::ForeignSessionAccepted
         | Mutant::ReadOnlyClientWrites

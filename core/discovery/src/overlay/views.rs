@@ -42,7 +42,7 @@ const SHUFFLE_PASSIVE: usize = 4;
 /// The mean interval between two shuffles.
 const SHUFFLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for a dial, and then for the neighbour handshake on the new link.
-const LINK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(in super::super) const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of links that are open or being dialled, including those to non-neighbours.
 const LINKS_MAX: usize = 128;
 /// The maximum number of concurrent attempts to find a neighbour.
@@ -259,6 +259,15 @@ impl Views {
     /// Returns whether a dial of each bootstrap peer has failed.
     pub(in super::super) fn has_bootstrap_failed(&self) -> bool {
         self.seeds.has_bootstrap_failed()
+    }
+
+    /// Returns whether a peer has yet to answer a dial or a request to join.
+    pub(in super::super) fn is_joining(&self) -> bool {
+        self.links.values().any(|link| match link.state {
+            OverlayLinkState::Dialing { priority, .. } => priority == Priority::Join,
+            OverlayLinkState::Handshaking { requested, .. } => requested == Some(Priority::Join),
+            OverlayLinkState::Active => false,
+        })
     }
 
     pub(in super::super) fn connect_failed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {

@@ -2,6 +2,7 @@
 
 mod clocks;
 mod cluster;
+mod first_sync;
 mod harness;
 mod laws;
 mod listed;

@@ -1,0 +1,78 @@
+//! Tests of the time at which a new node trusts its catalog.
+
+use smalti_base::time::Duration;
+use smalti_base::{Mutant, assert_noticed};
+
+use super::super::*;
+use super::harness::TestNetwork;
+
+/// The number of nodes that are already running. A sync of their entries takes several turns.
+const OLD: usize = 20;
+
+fn sync_state(network: &TestNetwork, index: usize) -> SyncState {
+    let node = &network.nodes[&network.ids[index]];
+    node.machine.catalog().sync_state()
+}
+
+/// Starts two nodes together, one of which has both the other and an old node as bootstrap peers.
+fn assert_synced_catalog_lists_old_nodes(config: Config) {
+    let mut network = TestNetwork::new(1, OLD + 2);
+    for index in 0..OLD {
+        network.start(index, Some(0));
+    }
+    network.run(Duration::from_secs(11));
+    network.start(OLD, None);
+    let bootstrap = vec![network.address(OLD).into(), network.address(0).into()];
+    network.start_with(
+        OLD + 1,
+        Config {
+            bootstrap,
+            ..config
+        },
+        network.wall(),
+    );
+
+    let deadline = network.now + Duration::from_secs(1);
+    while sync_state(&network, OLD + 1) != SyncState::Synced {
+        assert!(network.now < deadline, "the first sync is late");
+        network.run(Duration::from_millis(1));
+    }
+    let catalog = network.nodes[&network.ids[OLD + 1]].machine.catalog();
+    assert!(
+        network.ids.iter().all(|id| catalog.get(id).is_some()),
+        "a synced catalog lists the older nodes"
+    );
+}
+
+#[test]
+fn a_sync_with_a_newcomer_waits_for_the_sync_with_an_older_node() {
+    assert_synced_catalog_lists_old_nodes(Config::default());
+    assert_noticed(
+        &[(
+            Mutant::NewcomerTrusted,
+            assert_synced_catalog_lists_old_nodes,
+            "a synced catalog lists the older nodes",
+        )],
+        |mutant| Config {
+            mutant: Some(mutant),
+            ..Config::default()
+        },
+    );
+}
+
+#[test]
+fn nodes_that_start_together_do_not_wait_for_each_other() {
+    let mut network = TestNetwork::new(1, 3);
+    let bootstrap = Vec::from_iter((0..3).map(|index| network.address(index).into()));
+    for index in 0..3 {
+        let config = Config {
+            bootstrap: bootstrap.clone(),
+            ..Config::default()
+        };
+        network.start_with(index, config, network.wall());
+    }
+    network.run(Duration::from_millis(300));
+    for index in 0..3 {
+        assert_eq!(sync_state(&network, index), SyncState::Synced);
+    }
+}
