@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use smalti::PeerId;
 use smalti::admin::Operation;
 
+use super::map::transactions::TransactionBody;
 use super::{functions, logs, streams};
 
 /// The number of different arguments. It is a multiple of the length of each list of choices.
@@ -50,7 +51,7 @@ actions! {
     /// A call on a map.
     MapCall {
         Insert, InsertLarge, Remove, CompareExchange, Update, Commit, Extend, RemoveMany, Expire,
-        Read, Query, LocalRead, Watch,
+        Read, Query, LocalRead, Watch, Select, Transact, TransactRange,
     }
 }
 
@@ -178,6 +179,11 @@ impl Argument {
 
     pub(super) fn repetitions(self) -> usize {
         self.choose([1, 1, 2, 3, 9, 10])
+    }
+
+    /// Selects the limit of a range, independently of the [`key`](Self::key).
+    pub(super) fn row_limit(self) -> usize {
+        Self(self.0 / 2).choose([1, 2, 5, usize::MAX])
     }
 
     pub(super) fn admin_command(self) -> AdminCommand {
@@ -324,6 +330,12 @@ fn describe_map_call(call: MapCall, argument: Argument) -> String {
         }
         MapCall::Read => "strong(), or range(..) on a client".to_owned(),
         MapCall::Query => "strong(), or a narrow query on a client".to_owned(),
+        MapCall::Select if key == 0 => "get_many(keys)".to_owned(),
+        MapCall::Select => format!("range_rev(keys, {})", argument.row_limit()),
+        MapCall::Transact | MapCall::TransactRange => {
+            let bodies = TransactionBody::all_of(call, argument);
+            format!("transact(body), concurrently for each of {bodies:?}")
+        }
         MapCall::LocalRead => "view()".to_owned(),
         MapCall::Watch => "watch(last_read), next_until(new_read), next()".to_owned(),
     }

@@ -49,6 +49,7 @@ impl Journal {
             return self.check_command(command);
         }
         match &call.result {
+            _ if self.explains_transaction_failure(call) => Ok(None),
             CallResult::Failed(failure) => self.check_failure(call, failure),
             _ if matches!(call.method, Method::OpenOnline | Method::Watch)
                 && call.period.length() > self.catch_up_limit(call) =>
@@ -126,6 +127,7 @@ impl Journal {
         };
         Some(match call.method {
             _ if self.command_of(call).is_some() => ADMIN_TIMEOUT + FAILOVER,
+            _ if self.is_transaction(call) => self.transaction_limit(timeout),
             Method::OpenOnline | Method::Acquire | Method::Watch => return None,
             Method::Open | Method::Read if is_client => timeout,
             // A confirmed read waits until the replica has caught up.

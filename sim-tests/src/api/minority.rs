@@ -58,7 +58,8 @@ impl Journal {
         if !call.method.is_command() || !self.is_masked(call, period) {
             return Ok(false);
         }
-        if period.length() > ELECTION + self.propagation() {
+        // A transaction also waits for its reads, and for the writes that it conflicts with.
+        if period.length() > ELECTION + self.propagation() && !self.is_transaction(call) {
             let violation = "the fault of one voter delays a command on the majority";
             return Err(format!("{violation}: {}", self.describe(call)));
         }

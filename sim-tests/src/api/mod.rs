@@ -165,6 +165,9 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::UsedMemberRestarted
         | Mutant::ConflictIgnored
         | Mutant::DeclarationIgnored
+        | Mutant::TransactionOmitsCondition
+        | Mutant::TransactionOmitsCount
+        | Mutant::TransactionSkipsRevalidation
         | Mutant::StartedWhileStopping => Some("api-collections"),
         Mutant::SessionOutlivesTtl
         | Mutant::ReleasedWhileHeld
@@ -241,6 +244,9 @@ impl WorldKind {
             .into_iter()
             .map(StepAction::coverage_point)
             .collect();
+        if self == Self::Collections {
+            points.push(map::transactions::TRANSACTION_REPEATED);
+        }
         match self {
             Self::Streams => points.extend(streams::losses::COVERAGE),
             Self::Calls => points.extend(functions::model::COVERAGE),

@@ -63,8 +63,9 @@ fn a_failure_shrinks_to_a_few_api_calls() {
         .iter()
         .filter(|line| line.starts_with("step "))
         .collect();
+    let is_batch = |step: &str| step.contains("].commit(") || step.contains("].transact(");
     assert!(
-        matches!(steps[..], [step] if step.contains("].commit(")),
+        matches!(steps[..], [step] if is_batch(step)),
         "{lines:#?}"
     );
 

@@ -12,7 +12,7 @@ use smalti::collections::{
 };
 use smalti_sim::timeout;
 
-use super::model::{Insertion, KEYS, KeyOperation, MapContents, MapState, PAIR};
+use super::model::{Insertion, KEYS, KeyOperation, MapContents, MapRow, MapState, PAIR};
 use crate::api::actions::{Argument, MapCall};
 use crate::api::handles::{AppHandle, HandleNeed, TypedHandle};
 use crate::api::journal::{CallRecord, Journal, Method};
@@ -21,21 +21,34 @@ use crate::api::process::AppProcess;
 /// The only key that has a TTL, so that an expiry explains no loss of another key.
 const EXPIRING: u8 = 2;
 const TTL: Duration = Duration::from_secs(1);
-const LARGE_KEYS: RangeInclusive<u8> = 5..=KEYS - 1;
+const LARGE_KEYS: RangeInclusive<u8> = 5..=8;
 static PADDING: [u8; 150_000] = [0; _];
 
 /// A value, whose id is the index of the call that has written it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(in crate::api) struct MapValue {
     id: u64,
+    balance: i64,
     padding: Bytes,
 }
 
 impl MapValue {
     const fn small(id: u64) -> Self {
+        Self::of(MapRow { id, balance: 0 })
+    }
+
+    pub(super) const fn of(MapRow { id, balance }: MapRow) -> Self {
         Self {
             id,
+            balance,
             padding: Bytes::new(),
+        }
+    }
+
+    pub(super) const fn row(&self) -> MapRow {
+        MapRow {
+            id: self.id,
+            balance: self.balance,
         }
     }
 }
@@ -49,14 +62,17 @@ fn id_of(value: Option<&MapValue>) -> Option<u64> {
 fn state_of(view: &CollectionView<Map<u8, MapValue>>) -> Option<MapState> {
     Some(MapState {
         version: view.version()?,
-        contents: view.iter().map(|(key, value)| (*key, value.id)).collect(),
+        contents: view
+            .iter()
+            .map(|(key, value)| (*key, value.row()))
+            .collect(),
     })
 }
 
 fn apply(contents: &mut MapContents, changes: Vec<MapChange<u8, MapValue>>) {
     for change in changes {
         match change {
-            MapChange::Inserted(key, value) => drop(contents.insert(key, value.id)),
+            MapChange::Inserted(key, value) => drop(contents.insert(key, value.row())),
             MapChange::Removed(key) => drop(contents.remove(&key)),
             MapChange::Cleared => contents.clear(),
         }
@@ -86,7 +102,7 @@ impl AppHandle {
         }
     }
 
-    fn replica(&self) -> Option<&MapReader<u8, MapValue>> {
+    pub(super) fn replica(&self) -> Option<&MapReader<u8, MapValue>> {
         match &self.typed {
             TypedHandle::MapWriter(map) => Some(map),
             TypedHandle::MapReader(map) => Some(map),
@@ -102,7 +118,7 @@ impl AppProcess {
         argument: Argument,
     ) -> Result<(), Error> {
         let need = match call {
-            MapCall::Read | MapCall::Query | MapCall::Watch => HandleNeed::Any,
+            MapCall::Read | MapCall::Query | MapCall::Select | MapCall::Watch => HandleNeed::Any,
             MapCall::LocalRead => HandleNeed::Member,
             _ => HandleNeed::WriterOrClient,
         };
@@ -119,6 +135,7 @@ impl AppProcess {
         match (call, &handle.typed) {
             (MapCall::Query, TypedHandle::MapClient(map)) => self.query(handle, map).await,
             (MapCall::Read | MapCall::Query, _) => self.read(handle).await.map(drop),
+            (MapCall::Select, _) => self.select_rows(handle, argument).await,
             (MapCall::Watch, _) => self.watch(handle).await,
             (MapCall::LocalRead, _) => {
                 self.read_locally(handle);
@@ -141,6 +158,9 @@ impl AppProcess {
         call: MapCall,
         argument: Argument,
     ) -> Result<(), Error> {
+        if matches!(call, MapCall::Transact | MapCall::TransactRange) {
+            return self.transact_together(handle, map, call, argument).await;
+        }
         if call == MapCall::InsertLarge {
             self.journal().map.has_large_values = true;
             for key in LARGE_KEYS.cycle().take(argument.repetitions()) {
@@ -221,7 +241,7 @@ impl AppProcess {
                 }
                 (MapCall::CompareExchange, _) => {
                     let last_read = self.last_read.borrow().clone();
-                    let expected = last_read.and_then(|state| state.contents.get(&key).copied());
+                    let expected = last_read.and_then(|state| Some(state.contents.get(&key)?.id));
                     access(key, put_if(expected));
                     let result = map
                         .compare_exchange(key, expected.map(MapValue::small), Some(value))
@@ -293,9 +313,7 @@ impl AppProcess {
                         }
                     }
                 }
-                (MapCall::Read | MapCall::Query | MapCall::LocalRead | MapCall::Watch, _) => {
-                    unreachable!("{kind:?} is not a write")
-                }
+                _ => unreachable!("{kind:?} is not a single write"),
             })
         };
         let version = call.end_at(write.await, |version| Some(*version))?;
@@ -305,7 +323,7 @@ impl AppProcess {
     }
 
     /// Records that the local reads of `handle` must include `version` from now on.
-    fn reach(&self, handle: &AppHandle, version: Version) {
+    pub(super) fn reach(&self, handle: &AppHandle, version: Version) {
         let is_later =
             |last: &Version| last.generation == version.generation && last.index > version.index;
         handle
@@ -330,7 +348,7 @@ impl AppProcess {
         self.last_read.replace(first);
     }
 
-    fn read_locally(&self, handle: &AppHandle) {
+    pub(super) fn read_locally(&self, handle: &AppHandle) {
         let Some(map) = handle
             .replica()
             .filter(|map| map.status().stopped.is_none())
@@ -363,7 +381,7 @@ impl AppProcess {
                     contents: read
                         .result
                         .iter()
-                        .map(|(key, value)| (*key, value.id))
+                        .map(|(key, value)| (*key, value.row()))
                         .collect(),
                 })
             }),
@@ -375,12 +393,7 @@ impl AppProcess {
             return Ok(None);
         };
         let mut journal = self.journal();
-        for key in 0..KEYS {
-            journal.map.access(index, key, KeyOperation::Get);
-            journal
-                .map
-                .saw(index, key, state.contents.get(&key).copied());
-        }
+        journal.map.saw_all(index, 0..KEYS, &state.contents);
         journal.observe(self.index, &state);
         self.reach(handle, state.version);
         self.last_read.replace(Some(state.clone()));
@@ -397,7 +410,7 @@ impl AppProcess {
         let mut contents = MapContents::new();
         apply(&mut contents, begin().end(map.contents().await)?.result);
         let is_consistent = contents == *expected
-            && id_of(begin().end(map.get(&0).await)?.as_ref()) == expected.get(&0).copied()
+            && id_of(begin().end(map.get(&0).await)?.as_ref()) == expected.get(&0).map(|it| it.id)
             && begin().end(map.len().await)? == expected.len() as u64
             && begin().end(map.is_empty().await)? == expected.is_empty()
             && begin().end(map.count(..2).await)? == expected.range(..2).count() as u64
@@ -464,6 +477,7 @@ impl AppProcess {
                         });
                     }
                 }
+                self.journal().map.lasted(state, version.index);
                 state.version = version;
                 apply(&mut state.contents, changes);
             }

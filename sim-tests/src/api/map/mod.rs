@@ -2,3 +2,5 @@
 
 pub(super) mod calls;
 pub(super) mod model;
+mod selections;
+pub(super) mod transactions;

@@ -1,26 +1,58 @@
 //! The oracles of the map: what a read may return, and which results of writes are honest.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use smalti::collections::Version;
-use smalti::groups::Generation;
+use smalti::groups::{Generation, Index};
 use smalti_sim::history::{ClientId, History};
 use smalti_sim::linearizability::{CheckResult, Checker, Model};
 use smalti_sim::time::SimTime;
 
+use super::selections::SelectedRows;
+use super::transactions::TransactionRecord;
 use crate::api::excuses::Finding;
 use crate::api::journal::{
     CallIndex, CallRecord, CallResult, HandleRole, Journal, Method, ProcessIndex, Stamp,
 };
 use crate::api::world::Credential;
 
-pub(super) const KEYS: u8 = 9;
+pub(super) const KEYS: u8 = 16;
 /// Two keys that every write changes together.
 pub(super) const PAIR: [u8; 2] = [3, 4];
+/// The keys whose balances add up to zero. An absent key has a balance of zero.
+pub(super) const ACCOUNTS: [u8; 3] = [9, 10, 11];
+/// The keys of which at most [`TAKEN_SEATS_MAX`] are present.
+pub(super) const SEATS: RangeInclusive<u8> = 12..=KEYS - 1;
+pub(super) const TAKEN_SEATS_MAX: usize = 2;
 
-/// The id of each key's value.
-pub(super) type MapContents = BTreeMap<u8, u64>;
+/// A value without its padding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct MapRow {
+    pub(super) id: u64,
+    pub(super) balance: i64,
+}
+
+pub(super) type MapContents = BTreeMap<u8, MapRow>;
+
+/// Checks the rules that hold at every version, for the keys that a read `covers`.
+pub(super) fn check_invariants(
+    contents: &MapContents,
+    covers: impl Fn(&u8) -> bool,
+) -> Result<(), &'static str> {
+    let [first, second] = PAIR.map(|key| contents.get(&key));
+    let accounts = ACCOUNTS.iter().filter_map(|key| contents.get(key));
+    if PAIR.iter().all(&covers) && first != second {
+        Err("a read observes a part of a batch")
+    } else if ACCOUNTS.iter().all(&covers) && accounts.map(|it| it.balance).sum::<i64>() != 0 {
+        Err("the balances that a read observes do not add up")
+    } else if contents.range(SEATS).count() > TAKEN_SEATS_MAX {
+        Err("a bounded range overflows")
+    } else {
+        Ok(())
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::api) struct MapState {
@@ -64,6 +96,20 @@ struct Sighting {
     state: MapState,
 }
 
+/// A read of some of the keys.
+#[derive(Debug)]
+struct PartialSighting {
+    keys: Vec<u8>,
+    sighting: Sighting,
+}
+
+/// A state that has lasted until the next change of a watch.
+#[derive(Debug)]
+struct LastingState {
+    state: MapState,
+    replaced_at: Index,
+}
+
 /// An insertion that a watch has yielded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Insertion {
@@ -76,7 +122,10 @@ pub(super) struct Insertion {
 pub(in crate::api) struct MapRecords {
     accesses: Vec<KeyAccess>,
     sightings: Vec<Sighting>,
+    partial_sightings: Vec<PartialSighting>,
+    lasting_states: Vec<LastingState>,
     insertions: Vec<Insertion>,
+    pub(super) transactions: Vec<TransactionRecord>,
     pub(in crate::api) has_large_values: bool,
 }
 
@@ -88,6 +137,34 @@ impl MapRecords {
             operation,
             previous: KeyValue::Unknown,
         });
+    }
+
+    /// Discards the accesses of a transaction whose attempt has not been committed.
+    pub(super) fn forget_accesses(&mut self, call: CallIndex) {
+        self.accesses.retain(|access| access.call != call);
+    }
+
+    /// Records that `keys` had the values in `contents` before `call`.
+    pub(super) fn saw_all(
+        &mut self,
+        call: CallIndex,
+        keys: impl IntoIterator<Item = u8>,
+        contents: &MapContents,
+    ) {
+        for key in keys {
+            let is_written = |it: &KeyAccess| it.call == call && it.key == key;
+            if !self.accesses.iter().any(is_written) {
+                self.access(call, key, KeyOperation::Get);
+            }
+            self.saw(call, key, contents.get(&key).map(|row| row.id));
+        }
+    }
+
+    /// Records that a watch has yielded no change between `state` and `replaced_at`.
+    pub(super) fn lasted(&mut self, state: &MapState, replaced_at: Index) {
+        let state = state.clone();
+        self.lasting_states
+            .push(LastingState { state, replaced_at });
     }
 
     /// Returns the earliest state of `generation` that any process has seen.
@@ -153,9 +230,8 @@ impl Model for KeyRegisters {
 impl Journal {
     /// Records the contents that a process has seen, and checks them against earlier sightings.
     pub(super) fn observe(&mut self, process: ProcessIndex, state: &MapState) {
-        let [first, second] = PAIR.map(|key| state.contents.get(&key));
-        if first != second {
-            self.fail(format!("a read observes a part of a batch: {state:?}"));
+        if let Err(violation) = check_invariants(&state.contents, |_| true) {
+            self.fail(format!("{violation}: {state:?}"));
         }
         let mut earlier = self.map.sightings.iter().map(|sighting| &sighting.state);
         if let Some(other) = earlier.find(|other| other.version == state.version && *other != state)
@@ -167,6 +243,47 @@ impl Journal {
         let at = self.stamp();
         let state = state.clone();
         self.map.sightings.push(Sighting { process, at, state });
+    }
+
+    /// Records the rows that a process has read at `version`.
+    pub(super) fn observe_rows(
+        &mut self,
+        process: ProcessIndex,
+        version: Version,
+        rows: SelectedRows,
+    ) {
+        let SelectedRows { keys, contents } = rows;
+        let at = self.stamp();
+        let state = MapState { version, contents };
+        self.map.partial_sightings.push(PartialSighting {
+            keys: Vec::from_iter(keys),
+            sighting: Sighting { process, at, state },
+        });
+    }
+
+    /// Checks each read of some keys against the complete states that are known for its version.
+    fn check_partial_sightings(&self) -> Result<(), String> {
+        for PartialSighting { keys, sighting } in &self.map.partial_sightings {
+            let MapState { version, contents } = &sighting.state;
+            let read = self.map.sightings.iter().map(|it| &it.state);
+            let watched = self.map.lasting_states.iter().filter(|it| {
+                it.state.version.generation == version.generation
+                    && (it.state.version.index..it.replaced_at).contains(&version.index)
+            });
+            let mut known = read
+                .filter(|state| state.version == *version)
+                .chain(watched.map(|it| &it.state));
+            let differs = |state: &&MapState| {
+                keys.iter()
+                    .any(|key| state.contents.get(key) != contents.get(key))
+            };
+            if let Some(state) = known.find(differs) {
+                return Err(format!(
+                    "rows do not match their version: keys {keys:?} of {sighting:?}, {state:?}"
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Records an insertion, and checks that its value was not inserted at another version.
@@ -184,7 +301,8 @@ impl Journal {
 
     /// Checks the map, and returns the findings for its generations and calls.
     pub(in crate::api) fn check_map(&self) -> Vec<Finding> {
-        let mut findings = vec![self.check_sightings().map(|()| None)];
+        let sightings = [self.check_sightings(), self.check_partial_sightings()];
+        let mut findings = Vec::from(sightings.map(|result| result.map(|()| None)));
         let mut served: Vec<&CallRecord> = self
             .calls
             .iter()
@@ -363,10 +481,11 @@ impl Journal {
                 self.describe(call)
             ));
         }
-        for sighting in &self.map.sightings {
+        let partial = self.map.partial_sightings.iter().map(|it| &it.sighting);
+        for sighting in self.map.sightings.iter().chain(partial) {
             let is_outside = self.is_outside(sighting.process, sighting.at);
-            for (key, id) in &sighting.state.contents {
-                let write = self.call(CallIndex(*id as usize));
+            for (key, row) in &sighting.state.contents {
+                let write = self.call(CallIndex(row.id as usize));
                 let violation = if write.is_refused() {
                     "a write has an effect although its error denies that"
                 } else if is_outside && !self.process(write.process).is_guest {

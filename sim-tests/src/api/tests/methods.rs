@@ -67,6 +67,13 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
         calls("Writer<Map>", "map.", "insert_with_ttl insert_if_absent_with_ttl set_ttl"),
         calls("Writer<Map, Gateway>", "map.", "get range range_keys count"),
     ] },
+    WorldFile { file: "map/selections.rs", calls: &[
+        calls("Writer<Map, Gateway>", "map.", "get_many range_rev"),
+    ] },
+    WorldFile { file: "map/transactions.rs", calls: &[
+        calls("Writer<Map>", "map.", "transact"),
+        calls("Transaction", "transaction.", "get get_many range range_rev"),
+    ] },
     WorldFile { file: "leases/calls.rs", calls: &[
         calls("Lease", "lease.", "set_value lost release"),
         calls("Leases", "leases.", "acquire try_acquire revoke"),
