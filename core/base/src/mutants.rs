@@ -409,6 +409,7 @@ mutants! {
     DownloadSpaceUnchecked: "a member downloads only a snapshot for which it has space",
     RestoreSpaceUnchecked: "a restore starts only if the node has space for it",
     RestoreIntoMessages: "a backup is not restored into a log that has other messages",
+    RestoreKeepsLaterEvents: "restoring a state that holds events erases the later events",
     CommandsDuringRestore: "no command is applied while the events of a backup are restored",
     RetentionIgnoresHold: "retention does not remove unacknowledged messages",
     MessageIdExpiresEarly: "a log remembers the id of a message for the whole duplicate window",

@@ -7,6 +7,9 @@
 //!
 //! The events of a backup precede its parts, and become the events of the group immediately. The
 //! group must have no other events, and rejects commands until the restore is complete.
+//!
+//! A group that already has events receives only the state. If that state holds events, the restore
+//! erases the ones after the backup, from [`ERASING_RELEASE`] on.
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -17,6 +20,9 @@ use smalti_base::wire;
 use crate::entries::{CommandKind, Commands, CommandsBuilder};
 use crate::event_log::EventBatch;
 use crate::stored::Stored;
+
+/// The release of the rules from which a restore erases the events after its backup.
+pub const ERASING_RELEASE: u16 = 4;
 
 /// One step of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +80,23 @@ pub enum RestoreOutcome {
 }
 
 impl RestoreStep {
+    /// The step before which the leader raises the group to [`ERASING_RELEASE`], if it can.
+    ///
+    /// It is an empty first part, because that has the same effect and output in every release.
+    pub const RAISE_RELEASE: Self = Self::Part {
+        after: 0,
+        bytes: Bytes::new(),
+    };
+
+    /// Returns the release of the rules that the encoded `step` needs.
+    pub(crate) fn needed_release(step: &[u8]) -> u16 {
+        if wire::encode(&Self::RAISE_RELEASE).is_ok_and(|raise| raise == step) {
+            ERASING_RELEASE
+        } else {
+            0
+        }
+    }
+
     /// Encodes the [effects](crate::driver::Replaced::effects) and the chunks of a state as the
     /// bytes of a backup.
     ///

@@ -92,9 +92,15 @@ impl<'a> Admin<'a> {
     ///
     /// **A log must never have had a message.** It receives the messages, the offsets, the
     /// producers and the consumer groups of the backup, and the age of the messages starts again at
-    /// zero. A state machine that has already emitted events retains them, and receives only the
-    /// state. Once the first message is restored, the group rejects commands until the restore is
+    /// zero. Once the first message is restored, the group rejects commands until the restore is
     /// complete. A restore that was interrupted continues if it is repeated with the same backup.
+    ///
+    /// A state machine that has already emitted events receives only the state. If that state
+    /// [holds events](crate::groups::ApplyContext::retain_from), as an outbox does, **the events
+    /// after the backup are erased**, and no later restore returns them. Otherwise, they remain.
+    /// Offsets are never reused, and consumers report the erased events as missed. A lagging member
+    /// serves them until it has applied the restore. Restoring such a state without its events
+    /// raises the group to rules release 4, which prevents a rollback to Smalti 0.1.0.
     ///
     /// If the node is waiting for a group that no longer exists, the restore
     /// [creates](Self::create) the group. No member becomes ready before the backup is in place.
@@ -111,7 +117,9 @@ impl<'a> Admin<'a> {
     /// - [`ErrorKind::InvalidInput`] or [`ErrorKind::Io`] if the backup is corrupt or cannot be
     ///   read.
     /// - [`ErrorKind::Unavailable`] if the group did not commit all parts of the backup, or if a
-    ///   voter lacks the version that the backup requires.
+    ///   voter lacks the version that the backup requires. Also if the group cannot adopt rules
+    ///   release 4, because a member runs 0.1.0 or a durable voter is disconnected. The error names
+    ///   that member.
     ///
     /// # Cancel safety
     /// If the future is dropped, the backup may still be restored.

@@ -120,6 +120,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ContradictionIgnored
         | Mutant::ReserveIgnored
         | Mutant::RestoreIntoMessages
+        | Mutant::RestoreKeepsLaterEvents
         | Mutant::CommandsDuringRestore
         | Mutant::SuspendedMemberVotes
         | Mutant::IntactEventsDeclaredLost

@@ -168,6 +168,9 @@ impl ApplyContext<'_> {
     /// Prevents retention from removing the events from `offset` on, until the next call. `None`
     /// lifts this restriction. Events that were already removed do not return.
     ///
+    /// If a backup is taken while this restriction applies, restoring it erases the events that
+    /// were emitted after it. An outbox therefore does not send the events of undone commands.
+    ///
     /// # Examples
     ///
     /// ```

@@ -93,6 +93,13 @@ impl StoredEffects {
     pub(crate) fn count_age(&mut self, now: WallTime) {
         self.elapsed = self.elapsed.saturating_add(micros(now.since(self.wall)));
     }
+
+    /// Returns the offset from which a restore erases the group's events, if it erases any.
+    ///
+    /// A hold shows that the state has a cursor into its events, which the restore moves back.
+    pub(crate) fn first_erased(&self) -> Option<u64> {
+        self.hold.map(|_| self.end)
+    }
 }
 
 /// Returns the number of events that the group had emitted, according to the `effects` of a backup.
@@ -101,6 +108,15 @@ impl StoredEffects {
 /// Fails if `effects` cannot be decoded.
 pub fn emitted_events(effects: &[u8]) -> Result<u64, wire::WireDecodeError> {
     wire::decode(effects).map(|stored: StoredEffects| stored.end)
+}
+
+/// Returns the offset from which restoring a backup with these `effects` erases the group's events,
+/// or `None` if the events remain.
+///
+/// # Errors
+/// Fails if `effects` cannot be decoded.
+pub fn first_erased_event(effects: &[u8]) -> Result<Option<u64>, wire::WireDecodeError> {
+    wire::decode(effects).map(|stored: StoredEffects| stored.first_erased())
 }
 
 impl EffectsState {

@@ -13,7 +13,7 @@ mod version_limit;
 
 pub use self::apply_budget::ApplyBudget;
 pub use self::apply_context::ApplyContext;
-pub use self::effects::{Effects, EventCheckpoint, emitted_events};
+pub use self::effects::{Effects, EventCheckpoint, emitted_events, first_erased_event};
 pub(crate) use self::effects::{EffectsState, StoredEffects};
 pub use self::outputs::{Outputs, OutputsBuilder};
 pub use self::replicated_state::{

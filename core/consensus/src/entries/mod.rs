@@ -29,4 +29,6 @@ pub use self::entry::{Batch, Entry, EventLimits, Payload, SessionId, SessionOwne
 pub use self::genesis::Genesis;
 pub use self::retention::Retention;
 pub(crate) use self::rules::RETAINING_SEAL_RELEASE;
-pub use self::rules::{Difference, INITIAL_RELEASE, RULES_RELEASE, Rules, SharedOptions};
+pub use self::rules::{
+    Difference, INITIAL_RELEASE, RULES_RELEASE, ReleaseBlocker, Rules, SharedOptions,
+};

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use smalti_base::id::UniqueId;
+use smalti_base::id::{PeerId, UniqueId};
 
 use crate::config::{Config, Storage};
 
@@ -46,6 +46,33 @@ pub const INITIAL_RELEASE: u16 = 3;
 
 /// The release that [`RetainingSeal`](super::Payload::RetainingSeal) needs.
 pub(crate) const RETAINING_SEAL_RELEASE: u16 = 4;
+
+/// A member that prevents its group from using a later release of the rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReleaseBlocker {
+    /// The member does not support the release.
+    TooOld(PeerId),
+    /// The durable voter is disconnected, so its release is unknown.
+    Disconnected(PeerId),
+}
+
+impl fmt::Display for ReleaseBlocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooOld(peer) => write!(
+                f,
+                "member {} runs an earlier version of Smalti; upgrade it",
+                peer.short()
+            ),
+            Self::Disconnected(peer) => write!(
+                f,
+                "voter {} is unreachable, and may run an earlier version of Smalti; start or \
+                 remove it",
+                peer.short()
+            ),
+        }
+    }
+}
 
 impl Rules {
     /// Returns why a node cannot follow these rules, given its state machine and the latest release

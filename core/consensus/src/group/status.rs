@@ -15,11 +15,12 @@ use crate::application::{EffectsState, ReplicatedState, VersionLimit};
 use crate::clients::{ClientId, ClientMessage, GatewayMessage};
 use crate::config::Config;
 use crate::driver::{Event, MemberFlags, Redundancy, Role, Status, WriteId};
-use crate::entries::{Difference, Entry};
+use crate::entries::{Difference, Entry, ReleaseBlocker};
 use crate::event_log::EventLineage;
 use crate::generations::admits_members;
 use crate::ids::{Generation, Index, Term, Version};
 use crate::limits::DiskLevel;
+use crate::member::release_blocker;
 
 static NO_PEERS: BTreeSet<PeerId> = BTreeSet::new();
 
@@ -265,6 +266,12 @@ impl GroupMachine {
         let winners = self.node.handshakes.winners();
         let mut sealed = winners.filter(|(_, winner)| !admits_members(&ctx.config, *winner));
         sealed.find_map(|(id, _)| ctx.peers.get(&id)?.generation)
+    }
+
+    /// Returns a member that prevents the group from using `release`, if this member knows one.
+    #[must_use]
+    pub fn release_blocker(&self, release: u16) -> Option<ReleaseBlocker> {
+        release_blocker(&self.node.ctx, self.stage.log().configuration(), release)
     }
 
     /// Returns the limit for the application version that a new command may require.

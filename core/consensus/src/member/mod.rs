@@ -59,7 +59,7 @@ use self::redundancy::FailedVoters;
 use self::repair::Repairs;
 pub(crate) use self::replacement::{Goal, Replacement, ReplacementEnd};
 use self::rules::RulesProposal;
-pub(crate) use self::rules::first_rules;
+pub(crate) use self::rules::{first_rules, release_blocker};
 use self::space::SpaceShortage;
 use crate::context::Context;
 use crate::driver::{Claim, Redundancy, Registration, Status, StopReason};

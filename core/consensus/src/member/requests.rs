@@ -6,6 +6,7 @@ use smalti_base::time::Instant;
 use super::GroupMember;
 use super::min_voters::lacks_voters;
 use super::proposals::Proposal;
+use crate::backup::RestoreStep;
 use crate::clients::{Forwarded, GatewayStatus};
 use crate::context::Context;
 use crate::driver::{Output, ReadError, Rejection};
@@ -101,10 +102,12 @@ impl GroupMember {
         {
             return;
         }
-        if batch.commands.kind == CommandKind::Application
-            && let Some(needed) = (batch.commands.iter().flatten())
-                .map(node.needed_release)
-                .max()
+        let needed_release = |command| match batch.commands.kind {
+            CommandKind::Application => (node.needed_release)(command),
+            CommandKind::Restore => RestoreStep::needed_release(command),
+            CommandKind::Retention | CommandKind::Close => 0,
+        };
+        if let Some(needed) = batch.commands.iter().flatten().map(needed_release).max()
             && needed > INITIAL_RELEASE
         {
             let applied = self.applier.applied();

@@ -7,7 +7,7 @@ use smalti_base::mutant;
 
 use crate::config::Storage;
 use crate::context::Context;
-use crate::entries::{INITIAL_RELEASE, Payload, Rules};
+use crate::entries::{Configuration, INITIAL_RELEASE, Payload, ReleaseBlocker, Rules};
 use crate::ids::{Index, Member};
 use crate::raft::Raft;
 use crate::replica::AppliedLog;
@@ -34,6 +34,29 @@ fn next_release(active: u16, needed: u16, common: u16) -> u16 {
     // Safety: a release that no entry needs would prevent a rollback without any gain. The release
     // never decreases, because the log may already contain entries that an earlier one lacks.
     needed.min(common).max(active)
+}
+
+/// Returns a voter whose release is unknown, and must be assumed to be the active one.
+///
+/// A disconnected durable voter must be able to return, even with an earlier version. An in-memory
+/// voter does not count, because one crash would make a loser discard its writes.
+fn unknown_voter(ctx: &Context, configuration: &Configuration) -> Option<Member> {
+    let is_unknown = |voter: &Member| *voter != ctx.me() && ctx.peer(voter).is_none();
+    let unknown = configuration.voters.iter().copied().find(is_unknown);
+    unknown.filter(|_| ctx.config.storage != Storage::InMemory)
+}
+
+/// Returns a member because of which this one, if it led, would not raise the group to `release`.
+pub(crate) fn release_blocker(
+    ctx: &Context,
+    configuration: &Configuration,
+    release: u16,
+) -> Option<ReleaseBlocker> {
+    let mut known = ctx.peers.iter().filter(|(_, it)| it.incarnation.is_some());
+    match known.find(|(_, it)| it.supported_release < release) {
+        Some((peer, _)) => Some(ReleaseBlocker::TooOld(*peer)),
+        None => unknown_voter(ctx, configuration).map(|it| ReleaseBlocker::Disconnected(it.peer)),
+    }
 }
 
 /// Returns the rules of a generation that continues the `applied` log.
@@ -74,11 +97,7 @@ impl RulesProposal {
         if !raft.has_committed_in_term() || !is_applied {
             return;
         }
-        // A disconnected durable voter must be able to return, even with an earlier version. An
-        // in-memory voter does not count, because one crash would make a loser discard its writes.
-        let is_known = |voter: &Member| *voter == ctx.me() || ctx.peer(voter).is_some();
-        let knows_voters = raft.configuration().voters.iter().all(is_known);
-        let common = if knows_voters || ctx.config.storage == Storage::InMemory {
+        let common = if unknown_voter(ctx, raft.configuration()).is_none() {
             ctx.common_release()
         } else {
             active.release

@@ -6,7 +6,7 @@ use smalti_base::id::Digest;
 use smalti_base::{mutant, wire};
 
 use crate::application::{ApplyContext, Outputs, OutputsBuilder, ReplicatedState, StoredEffects};
-use crate::backup::{RestoreOutcome, RestoreStep};
+use crate::backup::{ERASING_RELEASE, RestoreOutcome, RestoreStep};
 use crate::config::Config;
 use crate::entries::{CommandsIter, SessionId};
 use crate::event_log::{EventBatch, EventEpoch};
@@ -45,6 +45,20 @@ fn check_events(
     (ours >= end)
         .then_some(())
         .ok_or(RestoreOutcome::Interrupted)
+}
+
+/// Erases the events after the backup with the `stored` effects, if its state holds events.
+///
+/// Safety: the restore has moved the state's cursor back, so an outbox would deliver the events of
+/// the undone commands. A member of an earlier release retains them, so all members must then.
+fn erase_later_events(context: ApplyContext, config: &Config, stored: &StoredEffects) {
+    if let Some(first) = stored.first_erased()
+        && let Some(effects) = context.effects
+        && context.release >= ERASING_RELEASE
+        && !mutant!(config, RestoreKeepsLaterEvents)
+    {
+        effects.erase_events(&(first..context.next_offset()));
+    }
 }
 
 impl PendingRestore {
@@ -131,6 +145,7 @@ impl PendingRestore {
                         let restored = state.restore_backup(context, &chunks);
                         restored.map_err(|error| error.0)?;
                         context.effects.inspect(|it| it.restore_backup(&stored));
+                        erase_later_events(context, config, &stored);
                         Ok(())
                     });
                 let refused = |reason: String| RestoreOutcome::Refused(reason.into());
@@ -331,6 +346,40 @@ mod tests {
         assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
         assert!(matches!(member.step(&put), RestoreOutcome::Refused(_)));
         assert_eq!(*member.replica.state().downcast::<TestList>(), state);
+    }
+
+    /// Restores a backup that has one event and `hold` into a group of `release` that has three.
+    /// Returns the offset up to which the group still has events.
+    fn end_after_restore(release: u16, hold: Option<u64>) -> u64 {
+        let mut member = Member::new(Config::default());
+        let rules = Rules::new(release, Rules::default().machine, &member.config);
+        member.append(Payload::Rules(rules));
+        let effects = member.replica.effects();
+        let context = effects.context(Index(4), crate::ids::Term(1));
+        context.emit(&0).unwrap();
+        context.retain_from(hold);
+        let stored = effects.with_state(crate::application::EffectsState::encode);
+        context.emit(&1).unwrap();
+        context.emit(&2).unwrap();
+        let chunks = TestList::default().chunks(4);
+        let bytes = RestoreStep::encode_state(&stored, &Vec::from_iter(chunks.flatten()));
+        let commit = RestoreStep::Commit {
+            digest: RestoreStep::digest(&bytes),
+            events_end: None,
+            counts_age: false,
+        };
+        assert_eq!(member.part(0, &bytes), RestoreOutcome::Done);
+        assert_eq!(member.step(&commit), RestoreOutcome::Done);
+        let lineage = member.replica.effects().with_state(|it| it.lineage.clone());
+        assert_eq!(lineage.end(), 3, "no offset is reused");
+        lineage.ranges_from(0).last().unwrap().end
+    }
+
+    #[test]
+    fn erasing_the_later_events_requires_a_hold_and_its_release() {
+        assert_eq!(end_after_restore(ERASING_RELEASE, Some(0)), 1);
+        assert_eq!(end_after_restore(ERASING_RELEASE, None), 3);
+        assert_eq!(end_after_restore(ERASING_RELEASE - 1, Some(0)), 3);
     }
 
     #[test]

@@ -135,6 +135,16 @@ impl BackupInfo {
         smalti_consensus::application::emitted_events(&self.effects)
             .is_ok_and(|end| end > self.events.end)
     }
+
+    /// Returns the offset from which a [restore](crate::admin::Admin::restore) erases the events of
+    /// the group, or `None` if they remain.
+    ///
+    /// A restore erases the events after the backup if the state in the backup
+    /// [holds events](crate::groups::ApplyContext::retain_from).
+    #[must_use]
+    pub fn erases_events_from(&self) -> Option<u64> {
+        smalti_consensus::application::first_erased_event(&self.effects).ok()?
+    }
 }
 
 /// Encodes the records of one backup.

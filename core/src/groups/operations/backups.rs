@@ -9,7 +9,7 @@ use smalti_base::text::Name;
 use smalti_base::time::Duration;
 use smalti_base::{mutant, wire};
 use smalti_consensus::application::ReplicatedState as _;
-use smalti_consensus::backup::{RestoreOutcome, RestoreStep};
+use smalti_consensus::backup::{ERASING_RELEASE, RestoreOutcome, RestoreStep};
 use smalti_consensus::config::Storage;
 use smalti_consensus::creation::GroupInput;
 use smalti_consensus::driver::{Input, Outcome, Rejection, Replaced};
@@ -41,6 +41,9 @@ const PART_LEN: usize = 256 << 10;
 
 /// The maximum number of restore commands in flight.
 const PARTS_IN_FLIGHT_MAX: usize = 16;
+
+/// The number of requests to raise the release. A leader that has just been elected ignores one.
+const RAISE_ATTEMPTS: usize = 3;
 
 /// See [`Admin::backup`](crate::admin::Admin::backup).
 pub(crate) fn backup<'a>(
@@ -183,6 +186,11 @@ async fn read_backup(
         return Err(BackupError::Corrupt);
     }
     steps.has_parts = true;
+    // Safety: under an earlier release, the later events would remain. A command can emit one until
+    // the last step is applied, so the release is needed even if there is none yet.
+    if events_end.is_none() && backup.info().erases_events_from().is_some() {
+        steps.raise_release().await?;
+    }
     for start in (0..bytes.len()).step_by(PART_LEN) {
         let part = RestoreStep::Part {
             after: start as u64,
@@ -334,6 +342,13 @@ impl EventPin<'_> {
         match read {
             EventRead::Events(batches) if batches.iter().all(is_ours) => Ok(batches),
             EventRead::Stopped => Err(BackupError::NotAMember),
+            EventRead::Trimmed(_) => Err(BackupError::Unavailable(
+                format!(
+                    "the message at offset {offset} was erased or declared lost during the \
+                     backup; try again"
+                )
+                .into(),
+            )),
             _ => Err(BackupError::Unavailable(
                 format!(
                     "the message at offset {offset} is damaged, and no other member has repaired it"
@@ -367,6 +382,35 @@ impl RestoreSteps<'_> {
         self.in_flight
             .push_back(submit_step(self.table, self.group, step)?);
         Ok(())
+    }
+
+    /// Makes the group use the rules under which a restore erases events.
+    async fn raise_release(&mut self) -> Result<(), BackupError> {
+        let mut blocker = None;
+        for _ in 0..RAISE_ATTEMPTS {
+            self.send(&RestoreStep::RAISE_RELEASE).await?;
+            self.wait_until_at_most(0).await?;
+            let read = |ours: QueryState<'_>| {
+                let release = ours.machine.status().release;
+                Ok((release, ours.machine.release_blocker(ERASING_RELEASE)))
+            };
+            let Self { table, group, .. } = *self;
+            let read = read_state(table, group, Consistency::Weak, COMMAND_TIMEOUT, read);
+            let release;
+            (_, (release, blocker)) = read.await?;
+            if release >= ERASING_RELEASE {
+                return Ok(());
+            }
+        }
+        let cause = blocker.map_or_else(
+            || "the leader has not adopted it; connect all members".to_owned(),
+            |blocker| blocker.to_string(),
+        );
+        let reason = format!(
+            "erasing the events after the backup requires rules release {ERASING_RELEASE}, but \
+             {cause}, and repeat the restore"
+        );
+        Err(BackupError::Unavailable(reason.into()))
     }
 
     /// Sends `batches`, which follow the offset `end`, and advances that offset.
