@@ -4,7 +4,7 @@
 //! process, and a sequence can claim any length in five bytes. [`DepthGuard`] limits the depth and
 //! the number of elements. It also rejects the conversions with which serde would change a value.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 
 use rmp_serde::decode::Error as CodecError;
@@ -25,6 +25,23 @@ pub(super) fn decode<'de, S: DeserializeSeed<'de>>(
     seed: S,
     bytes: &'de [u8],
 ) -> Result<S::Value, CodecError> {
+    decode_with(seed, bytes, None)
+}
+
+/// Decodes all of `bytes` with `seed`, and fails if `seed` skips a field.
+pub(super) fn decode_strict<'de, S: DeserializeSeed<'de>>(
+    seed: S,
+    bytes: &'de [u8],
+) -> Result<S::Value, CodecError> {
+    decode_with(seed, bytes, Some(&RefCell::default()))
+}
+
+#[inline]
+fn decode_with<'de, S: DeserializeSeed<'de>>(
+    seed: S,
+    bytes: &'de [u8],
+    strict_field: Option<&RefCell<String>>,
+) -> Result<S::Value, CodecError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
     // This limit covers the visitors that the guard does not wrap. It is slightly higher, so that
     // the guard reports the error in all other cases.
@@ -32,7 +49,10 @@ pub(super) fn decode<'de, S: DeserializeSeed<'de>>(
     let guard = DepthGuard {
         inner: seed,
         depth: 0,
-        elements: &Cell::new(bytes.len()),
+        shared: &GuardState {
+            elements: Cell::new(bytes.len()),
+            strict_field,
+        },
     };
     let value = guard.deserialize(&mut deserializer).map_err(explain)?;
     // The deserializer does not expose its position, so try to read another value.
@@ -60,8 +80,15 @@ fn explain(error: CodecError) -> CodecError {
 struct DepthGuard<'b, X> {
     inner: X,
     depth: u32,
+    shared: &'b GuardState<'b>,
+}
+
+/// The state that all guards of one value share.
+struct GuardState<'b> {
     /// The number of elements that the input can still contain. Each one needs at least one byte.
-    elements: &'b Cell<usize>,
+    elements: Cell<usize>,
+    /// The name of the latest field, if skipping a field is an error.
+    strict_field: Option<&'b RefCell<String>>,
 }
 
 impl<'b, X> DepthGuard<'b, X> {
@@ -71,7 +98,7 @@ impl<'b, X> DepthGuard<'b, X> {
         DepthGuard {
             inner,
             depth: self.depth,
-            elements: self.elements,
+            shared: self.shared,
         }
     }
 
@@ -90,9 +117,10 @@ impl<'b, X> DepthGuard<'b, X> {
     /// Counts the elements that a sequence or map claims to have, before memory is reserved.
     #[inline]
     fn count<E: Error>(&self, len: Option<usize>) -> Result<(), E> {
-        let left = self.elements.get().checked_sub(len.unwrap_or_default());
+        let elements = &self.shared.elements;
+        let left = elements.get().checked_sub(len.unwrap_or_default());
         let left = left.ok_or_else(|| E::custom("the value has more elements than bytes"))?;
-        self.elements.set(left);
+        elements.set(left);
         Ok(())
     }
 }
@@ -140,7 +168,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
 
     guarded! {
         deserialize_any();
-        deserialize_ignored_any();
         deserialize_bytes();
         deserialize_byte_buf();
         deserialize_option();
@@ -151,6 +178,16 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
         deserialize_tuple_struct(name: SerdeName, len: usize);
         deserialize_struct(name: SerdeName, fields: &'static [SerdeName]);
         deserialize_enum(name: SerdeName, variants: &'static [SerdeName]);
+    }
+
+    #[inline]
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        if let Some(field) = self.shared.strict_field {
+            let field = field.borrow();
+            return Err(Error::custom(format_args!("unknown field `{field}`")));
+        }
+        let visitor = self.wrap(visitor);
+        self.inner.deserialize_ignored_any(visitor)
     }
 
     // A unit struct is an empty array, which counts as a level for a reader that ignores it.
@@ -181,7 +218,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
     // serde would read an integer as the index of a variant or field.
     #[inline]
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        visitor.visit_borrowed_str(<&str>::deserialize(self.inner)?)
+        let name = <&str>::deserialize(self.inner)?;
+        if let Some(field) = self.shared.strict_field {
+            name.clone_into(&mut field.borrow_mut());
+        }
+        visitor.visit_borrowed_str(name)
     }
 }
 

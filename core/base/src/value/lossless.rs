@@ -16,17 +16,29 @@ use super::{bounded, encode, is_encoded_as};
 /// The order of maps and sequences is ignored too, because a `HashMap` or `HashSet` has a new order
 /// each time that it is decoded. `decoded` may have additional fields.
 pub fn is_lossless<T: Serialize + ?Sized>(written: &[u8], decoded: &T) -> bool {
+    retains(written, decoded, WholeFloats::Distinct)
+}
+
+pub(super) fn retains<T: Serialize + ?Sized>(
+    written: &[u8],
+    decoded: &T,
+    floats: WholeFloats,
+) -> bool {
     if is_encoded_as(decoded, written) {
         return true;
     }
     let mut again = BytesMut::with_capacity(written.len());
-    encode(decoded, &mut again).is_ok() && is_contained(written, &again)
+    encode(decoded, &mut again).is_ok() && has_leaves(written, &again, floats)
 }
 
 /// Returns whether the encoded value `whole` contains all data in `part`. See [`is_lossless`].
 #[must_use]
 pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
-    let (Some(part), Some(whole)) = (leaves(part), leaves(whole)) else {
+    has_leaves(part, whole, WholeFloats::Distinct)
+}
+
+fn has_leaves(part: &[u8], whole: &[u8], floats: WholeFloats) -> bool {
+    let (Some(part), Some(whole)) = (leaves(part, floats), leaves(whole, floats)) else {
         return false;
     };
     let mut whole = whole.iter();
@@ -59,10 +71,11 @@ pub(super) fn partly_ordered_fingerprint(bytes: &[u8], is_ordered: &[bool]) -> u
 }
 
 /// Returns the sorted hashes of all parts of a value, each combined with the path to that part.
-fn leaves(bytes: &[u8]) -> Option<Vec<u64>> {
+fn leaves(bytes: &[u8], floats: WholeFloats) -> Option<Vec<u64>> {
     let mut leaves = Vec::new();
     let walk = Walk {
         leaves: Some(&mut leaves),
+        floats,
         ..Walk::new(Ordered::None)
     };
     bounded::decode(walk, bytes).ok()?;
@@ -84,6 +97,13 @@ enum Leaf {
     Bytes = 6,
     Sequence = 7,
     Map = 8,
+}
+
+/// Whether `5.0` differs from `5`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WholeFloats {
+    Distinct,
+    Integers,
 }
 
 /// The sequences whose order is part of a hash.
@@ -124,6 +144,7 @@ struct Walk<'a> {
     /// The hash of the keys that lead to the current value.
     path: u64,
     ordered: Ordered<'a>,
+    floats: WholeFloats,
     leaves: Option<&'a mut Vec<u64>>,
 }
 
@@ -132,6 +153,7 @@ impl<'a> Walk<'a> {
         Self {
             path: 0,
             ordered,
+            floats: WholeFloats::Distinct,
             leaves: None,
         }
     }
@@ -140,6 +162,7 @@ impl<'a> Walk<'a> {
         Walk {
             path: combine(self.path, step),
             ordered: self.ordered,
+            floats: self.floats,
             leaves: self.leaves.as_deref_mut(),
         }
     }
@@ -191,6 +214,15 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<u64, E> {
+        let is_integer = || value.fract() == 0.0 && value.abs() < u64::MAX as f64;
+        if self.floats == WholeFloats::Integers && is_integer() {
+            let kind = if value < 0.0 {
+                Leaf::Negative
+            } else {
+                Leaf::Unsigned
+            };
+            return Ok(self.record(kind, value.abs() as u64));
+        }
         // The bits of a computed NaN depend on the platform.
         let bits = if value.is_nan() {
             u64::MAX

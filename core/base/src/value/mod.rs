@@ -25,6 +25,7 @@ pub use self::bounded::DEPTH_MAX;
 use self::checked::Checked;
 pub use self::error::{DecodeError, EncodeError, type_name};
 pub use self::json::{opaque_json, to_json};
+use self::lossless::{WholeFloats, retains};
 pub use self::lossless::{event_fingerprint, is_contained, is_lossless, state_fingerprint};
 pub use self::order::{SequenceOrder, encode_event};
 
@@ -79,16 +80,40 @@ pub fn decode_lossless<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<
     Ok(value)
 }
 
+/// Decodes a value, and rejects the fields that `T` does not have.
+///
+/// serde skips the unknown fields of a type with `flatten`, `tag` or `untagged` in a copy of the
+/// value, so this function cannot detect those. [`decode_handwritten`] does.
+///
+/// # Errors
+/// Fails like [`decode`], and also at an unknown field, which the error names.
+pub fn decode_strict<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    bounded::decode_strict(PhantomData, bytes).map_err(|error| DecodeError::of::<T>(&error))
+}
+
+/// Decodes a value that was converted from JSON, in which an integer can stand for a float.
+///
+/// # Errors
+/// Fails like [`decode_strict`], and also if `T` has ignored or changed any other part.
+pub fn decode_handwritten<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let value = decode_strict(bytes)?;
+    let is_retained = retains(bytes, &value, WholeFloats::Integers);
+    is_retained.then_some(value).ok_or_else(lossy::<T>)
+}
+
 /// Checks that `decoded` retains all data in `written`. See [`is_lossless`].
 ///
 /// # Errors
 /// Fails if `T` has ignored or changed a part of the value.
 pub fn check_lossless<T: Serialize>(written: &[u8], decoded: &T) -> Result<(), DecodeError> {
-    if is_lossless(written, decoded) {
-        return Ok(());
-    }
+    is_lossless(written, decoded)
+        .then_some(())
+        .ok_or_else(lossy::<T>)
+}
+
+fn lossy<T>() -> DecodeError {
     let reason = "the type ignores or changes a part of the value, such as an unknown field";
-    Err(DecodeError::of::<T>(&reason))
+    DecodeError::of::<T>(&reason)
 }
 
 /// Returns whether `bytes` are one MessagePack value within the limits. No type can decode other

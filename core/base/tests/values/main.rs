@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod evolution;
+mod handwritten;
 mod json;
 
 use std::collections::BTreeMap;
