@@ -508,6 +508,10 @@ mutants! {
     PeersNeverSuspected: "a silent peer is suspected long before its connection times out",
     CommitAwaitsEveryMember: "a commit waits only for a majority of the voters",
     ReadyWithoutPeer: "a node without groups is unready while it waits for its first peer",
+    LeaderTaskOutlivesTerm: "the task of `while_leader` is dropped when its leadership ends",
+    WaiterHoldsTurn: "a client's `wait_for` takes a turn only once the state has changed",
+    WaitTrustsNewGeneration: "`wait_for` reads each generation linearizably first",
+    EncodedVersionIgnored: "a command that a gateway has encoded needs the voters' versions",
     EventOrderIgnored: "the order of a tuple, an array or a `Vec` in an event is compared",
 }
 

@@ -20,7 +20,7 @@ use crate::connections::{Connections, LinkError};
 use crate::discovery::Discovery;
 use crate::functions::Functions;
 use crate::groups::NAME_LEN_MAX;
-use crate::groups::metrics::{DiskMetrics, GroupMetrics};
+use crate::groups::metrics::{DiskMetrics, GroupMetrics, StateMachineReport};
 use crate::groups::{Conflict, Groups, ListedMember, Unavailable, Waiting};
 use crate::meters::{Direction, FunctionMetrics, FunctionRole, StreamMetrics};
 use crate::streams::{Streams, SubscriptionRefusal};
@@ -59,6 +59,8 @@ pub(crate) enum Report {
     BootstrapPeer(Option<PeerId>),
     /// Follows the report of a group that has [diverged](GroupReport::diverged_at) on the node.
     Diverged(GroupId, Index),
+    /// Follows the report of a group with an application's state machine.
+    Machine(GroupId, StateMachineReport),
 }
 
 /// The state that a node reports about itself when it is [inspected](crate::admin::Admin::inspect).
@@ -223,6 +225,10 @@ pub struct GroupReport {
     /// [diverged](crate::groups::GroupStatus::diverged_at). It is sent as a separate report.
     #[serde(skip)]
     pub diverged_at: Option<Index>,
+    /// The versions, the timers and the events, if the node runs an application's state machine.
+    /// Nodes with Smalti 0.1 do not report them. They are sent as a separate report.
+    #[serde(skip)]
+    pub state_machine: Option<StateMachineReport>,
 }
 
 /// A group that exists in the network, returned by
@@ -277,6 +283,7 @@ impl GroupReport {
             log: contents.into_log(),
             unavailable: metrics.unavailable,
             diverged_at: status.diverged_at,
+            state_machine: metrics.state_machine,
             requires_tickets: member.is_some_and(|it| it.keyring.gate.is_some()),
         }
     }
@@ -406,8 +413,10 @@ impl InspectionSources {
             let diverged = report
                 .diverged_at
                 .map(|at| Report::Diverged(report.group, at));
+            let machine = report.state_machine.clone();
+            let machine = machine.map(|it| Report::Machine(report.group, it));
             reports.push(Report::Group(report));
-            reports.extend(diverged);
+            reports.extend(diverged.into_iter().chain(machine));
         }
         for stream in self.streams.metrics() {
             if let Some(retained) = stream.retained {
@@ -474,6 +483,7 @@ impl Inspection {
             Report::Function(report) => Some(&mut report.name),
             Report::Disk(_)
             | Report::Diverged(..)
+            | Report::Machine(..)
             | Report::Registrar
             | Report::BootstrapPeer(_)
             | Report::History(_) => None,
@@ -492,6 +502,11 @@ impl Inspection {
             Report::Diverged(id, index) => {
                 if let Some(report) = self.groups.last_mut().filter(|it| it.group == id) {
                     report.diverged_at = Some(index);
+                }
+            }
+            Report::Machine(id, machine) => {
+                if let Some(report) = self.groups.last_mut().filter(|it| it.group == id) {
+                    report.state_machine = Some(machine);
                 }
             }
             Report::Stream(report) => self.streams.push(*report),

@@ -36,3 +36,4 @@ pub(crate) use server::start;
 
 pub use crate::groups::admin::backup::{Backup, BackupInfo};
 pub use crate::groups::admin::operation::{ConsumerGroupChange, Operation};
+pub use crate::groups::metrics::StateMachineReport;

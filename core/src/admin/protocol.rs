@@ -38,7 +38,7 @@ impl Protocol for AdminProtocol {
 
     fn since(message: &AdminMessage) -> WireVersion {
         match message {
-            AdminMessage::Report(Report::Diverged(..)) => WireVersion::V18,
+            AdminMessage::Report(Report::Diverged(..) | Report::Machine(..)) => WireVersion::V18,
             AdminMessage::Request(Request {
                 command:
                     Command::Operate(Operation::ConsumerGroup {

@@ -189,9 +189,14 @@ impl<P: Protocol> LinkSender<P> {
         self.guard.connection()
     }
 
+    /// Returns the wire version of the link's connection.
+    pub(crate) fn wire_version(&self) -> WireVersion {
+        self.guard.wire_version()
+    }
+
     /// Returns whether the peer's wire version includes `message`.
     pub(crate) fn supports(&self, message: &P::Message) -> bool {
-        P::since(message) <= self.guard.wire_version()
+        P::since(message) <= self.wire_version()
     }
 
     /// Queues `message` for the next [`flush`](Self::flush).

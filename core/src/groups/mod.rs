@@ -137,7 +137,8 @@ pub(crate) use status::{commands, metrics};
 pub(crate) use supervisor::ContentType;
 #[cfg(feature = "testing")]
 pub(crate) use {
-    admin::backup::BackupRecord, node::stored::GroupDescriptor, state::adapter::Versions,
+    admin::backup::BackupRecord, member::machine_query::MachineQuery,
+    node::stored::GroupDescriptor, state::adapter::Versions,
 };
 
 pub use crate::admin::inspection::ListedGroup;

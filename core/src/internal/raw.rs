@@ -1,4 +1,4 @@
-//! Access to collections and logs whose types are unknown, for the `smalti` command.
+//! Access to groups whose types are unknown, for the `smalti` command.
 
 use bytes::Bytes;
 use smalti_base::time::Duration;
@@ -9,6 +9,7 @@ use crate::admin::GroupReport;
 pub use crate::collections::collection_kind::CollectionKind;
 pub use crate::collections::raw::RawClient;
 use crate::collections::{CollectionConfig, LOG_KIND};
+pub use crate::groups::clients::{EncodedCommand, RawMachineClient};
 use crate::groups::{Consistency, Gateway, GroupCredentials, GroupKey};
 use crate::logs::{Log, LogError, OutputConsumerBuilder};
 pub use crate::streams::json::EncodedMessage;

@@ -13,6 +13,7 @@ use super::{
     Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
     Metrics, MetricsSnapshot, StreamMetrics,
 };
+use crate::admin::StateMachineReport;
 use crate::logs::{ConsumerStatus, LogStats};
 
 impl Metrics {
@@ -169,6 +170,7 @@ impl Collector for SnapshotCollector {
         encode_streams(&mut metrics, streams)?;
         encode_functions(&mut metrics, functions)?;
         encode_logs(&mut metrics, groups)?;
+        encode_state_machines(&mut metrics, groups)?;
         encode_groups(&mut metrics, groups)
     }
 }
@@ -325,6 +327,46 @@ fn encode_logs(metrics: &mut MetricsWriter<'_, '_>, groups: &[GroupMetrics]) -> 
         None,
         values(|it| it.unreadable),
     )
+}
+
+fn encode_state_machines(
+    metrics: &mut MetricsWriter<'_, '_>,
+    groups: &[GroupMetrics],
+) -> fmt::Result {
+    let gauges: [Gauge<StateMachineReport>; 5] = [
+        (
+            "state_machine_version",
+            "Version of the state machine that this node runs.",
+            |it| it.version.into(),
+        ),
+        (
+            "state_machine_required_version",
+            "Highest version that an applied command has required.",
+            |it| it.highest_required_version.into(),
+        ),
+        (
+            "state_machine_timers",
+            "Number of timers that are set.",
+            |it| it.timers,
+        ),
+        (
+            "state_machine_first_offset",
+            "Offset of the oldest retained event.",
+            |it| it.events.start,
+        ),
+        (
+            "state_machine_next_offset",
+            "Offset of the next event.",
+            |it| it.events.end,
+        ),
+    ];
+    for (name, help, value) in gauges {
+        let values = groups
+            .iter()
+            .filter_map(|it| Some(([("group", &*it.name)], value(it.state_machine.as_ref()?))));
+        metrics.gauge(name, help, values)?;
+    }
+    Ok(())
 }
 
 /// The name, the help text and the accessor of a per-group metric.

@@ -42,6 +42,7 @@ pub fn visit_formats(visitor: &mut impl FormatVisitor) {
     visitor.visit::<Result<GatewayAccepted, GatewayRefusal>>(Wire, "gateway answer");
     visitor.visit::<CollectionQuery>(Wire, "collection query");
     visitor.visit::<CollectionReply>(Wire, "collection reply");
+    visitor.visit::<groups::MachineQuery>(Wire, "state machine query");
     visitor.visit::<logs::LogQuery>(Wire, "log query");
     visitor.visit::<LogStats>(Wire, "log stats");
     visitor.visit::<ConsumerStatus>(Wire, "log consumer status");

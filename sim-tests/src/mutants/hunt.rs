@@ -304,6 +304,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::LongChangesBlockWatches
         | Mutant::PostponedWatchProgresses
         | Mutant::ShortReadAwaitsTurn
+        | Mutant::WaitTrustsNewGeneration
+        | Mutant::EncodedVersionIgnored
+        | Mutant::WaiterHoldsTurn
+        | Mutant::LeaderTaskOutlivesTerm
         | Mutant::ShortResultExtendsRead
         | Mutant::ForeignStreamJoinsLink
         | Mutant::QueueTimeoutRetried

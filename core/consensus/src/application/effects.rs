@@ -180,6 +180,10 @@ impl EffectsState {
         (self.queue.get_min()?.0 <= elapsed).then(|| Duration::from_micros(elapsed))
     }
 
+    pub(crate) fn timer_count(&self) -> u64 {
+        self.timers.len() as u64
+    }
+
     /// Returns the [`LogTime::elapsed`] at which the next timer is due.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let left = self.queue.get_min()?.0.saturating_sub(self.elapsed);

@@ -108,6 +108,10 @@ pub struct Status<'a> {
     pub applied: Index,
     /// The number of applied client commands, which is equal on all members at the same index.
     pub commands: u64,
+    /// The highest application version that an applied command has required.
+    pub highest_required_version: u32,
+    /// The number of timers of the applied state.
+    pub timers: u64,
     /// The conditions of the member.
     pub flags: MemberFlags,
     /// The index at which the log of a [suspended](MemberFlags::is_suspended) member ended before

@@ -62,6 +62,8 @@ impl GroupMachine {
             commit: Index::ZERO,
             applied: replica.applied().index,
             commands: replica.commands(),
+            highest_required_version: node.versions.in_use(),
+            timers: replica.effects().with_state(EffectsState::timer_count),
             flags: MemberFlags {
                 is_current,
                 is_ready: is_current && events.is_complete(),

@@ -127,6 +127,11 @@ impl Versions {
         true
     }
 
+    /// Returns the highest version that an applied command has required.
+    pub(crate) const fn in_use(&self) -> u32 {
+        self.in_use
+    }
+
     /// Sets the highest version that an applied command has required.
     const fn set_in_use(&mut self, version: u32) {
         self.has_changed |= self.in_use != version;

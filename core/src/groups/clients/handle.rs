@@ -12,8 +12,9 @@ use serde::de::DeserializeOwned;
 use smalti_base::error::{Error, ErrorKind, shutting_down};
 use smalti_base::id::{GroupId, PeerId, UniqueId};
 use smalti_base::text::Name;
-use smalti_base::time::Duration;
+use smalti_base::time::{Duration, Instant};
 use smalti_base::value;
+use smalti_base::wire::WireVersion;
 use smalti_consensus::clients::{FollowEnd, Service};
 use smalti_consensus::entries::{COMMAND_LEN_MAX, Difference};
 use smalti_consensus::ids::Version;
@@ -24,6 +25,8 @@ use super::access::decode_parts;
 use super::search::MemberSearch;
 use super::worker::{ClientState, ClientWorker, ReadKind, ReadRequest, ServingGateway};
 use crate::groups::member::commands::CommandQueue;
+use crate::groups::member::machine_query::MachineQuery;
+use crate::groups::member::wait::WaitProgress;
 use crate::groups::state::adapter::Adapter;
 use crate::groups::{
     CommandError, CommandSender, Consistency, Executed, GroupBuilder, GroupCredentials, Groups,
@@ -39,6 +42,10 @@ const WATCH_SLOT_LEN: usize = 128;
 /// The number of lagged watches that reload their contents at the same time, so that they leave the
 /// slots of reads to the application.
 const RELOADS_MAX: usize = 256;
+
+/// The minimum time between two requests of one [`GroupClient::wait_for`], which limits its cost on
+/// a busy group.
+const WAIT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client's connection to a group, through one member at a time.
 ///
@@ -380,6 +387,57 @@ impl Gateway {
             .await
     }
 
+    /// Sends a query that gateways serve since the wire version `since`. Cancel safe.
+    ///
+    /// An older gateway would report a malformed query, so the error names the member to upgrade.
+    pub(super) async fn read_since(
+        &self,
+        since: WireVersion,
+        mode: ReadMode,
+        query: Bytes,
+    ) -> Result<ReadAnswer, QueryError> {
+        let mut state = self.0.state.clone();
+        let outdated = async {
+            let state = state.wait_for(|it| it.gateway_before(since).is_some());
+            state.await.ok()?.gateway_before(since)
+        };
+        // The worker publishes each gateway before the answers of that gateway.
+        crate::select! {
+            outdated = outdated => Err(match outdated {
+                Some(peer) => QueryError::Invalid(format!(
+                    "member {} runs a version of Smalti without this operation; upgrade that member",
+                    peer.short()
+                )),
+                None => QueryError::Stopped(self.0.queue.stop_reason()),
+            }),
+            answer = self.read(mode, query) => answer,
+        }
+    }
+
+    /// Returns the gateway if its wire version precedes `since`.
+    pub(super) fn peer_before(&self, since: WireVersion) -> Option<PeerId> {
+        self.0.state.borrow().gateway_before(since)
+    }
+
+    /// Sends a plain query to an application's state machine, and returns the encoded result.
+    pub(super) async fn query_machine(
+        &self,
+        mode: ReadMode,
+        query: Bytes,
+    ) -> Result<Queried<Bytes>, QueryError> {
+        machine_result(self.read(mode, query).await?)
+    }
+
+    /// Sends `request` to an application's state machine, and returns the encoded result.
+    pub(super) async fn request_machine(
+        &self,
+        mode: ReadMode,
+        request: MachineQuery,
+    ) -> Result<Queried<Bytes>, QueryError> {
+        let answer = self.read_since(MachineQuery::SINCE, mode, request.encode());
+        machine_result(answer.await?)
+    }
+
     /// Reserves the slots for a watch whose encoded keys have `len` bytes.
     pub(super) fn watch_slot(&self, len: usize) -> Result<WatchSlot, QueryError> {
         let count = len.div_ceil(WATCH_SLOT_LEN).try_into().unwrap_or(u32::MAX);
@@ -418,6 +476,24 @@ impl Gateway {
             answer.unwrap_or_else(|_| Err(QueryError::Stopped(guard.gateway.0.queue.stop_reason())))
         }
     }
+}
+
+fn machine_result(answer: ReadAnswer) -> Result<Queried<Bytes>, QueryError> {
+    let version = answer.version;
+    let result = decode_parts::<Bytes>(answer)?.concat().into();
+    Ok(Queried { version, result })
+}
+
+fn encode_query(query: &impl Serialize) -> Result<Bytes, QueryError> {
+    let mut encoded = BytesMut::new();
+    value::encode(query, &mut encoded).map_err(|it| QueryError::Invalid(it.to_string()))?;
+    Ok(encoded.freeze())
+}
+
+fn decode_result<R: DeserializeOwned>(encoded: &Queried<Bytes>) -> Result<Queried<R>, QueryError> {
+    let result = value::decode(encoded).map_err(|it| QueryError::Invalid(it.to_string()))?;
+    let version = encoded.version;
+    Ok(Queried { version, result })
 }
 
 impl fmt::Debug for Gateway {
@@ -505,18 +581,99 @@ impl<M: StateMachine> GroupClient<M> {
         M::Query: Serialize,
         M::QueryResult: DeserializeOwned,
     {
-        let mut encoded = BytesMut::new();
-        value::encode(&query, &mut encoded).map_err(|it| QueryError::Invalid(it.to_string()))?;
+        let query = encode_query(&query)?;
         let mode = match consistency {
             Consistency::Weak => ReadMode::Weak,
             Consistency::Strong => ReadMode::Strong,
         };
-        let answer = self.gateway.read(mode, encoded.freeze()).await?;
-        let version = answer.version;
-        let parts = decode_parts::<Bytes>(answer)?;
-        let result =
-            value::decode(&parts.concat()).map_err(|it| QueryError::Invalid(it.to_string()))?;
-        Ok(Queried { version, result })
+        decode_result(&self.gateway.query_machine(mode, query).await?)
+    }
+
+    /// Waits until the result of `query` satisfies `holds`, and returns that result.
+    ///
+    /// The gateway must [serve queries](GroupBuilder::serve_queries), but the client needs no write
+    /// key. The results have the guarantees of [`Group::wait_for`](crate::Group::wait_for). The
+    /// gateway sends the next result once its state has changed, and at most about every 50 ms, so
+    /// a state that does not last can be missed. Each result is transferred in full.
+    ///
+    /// The method has no timeout. It continues at another member if the gateway fails, and also
+    /// waits while no member is reachable.
+    ///
+    /// # Errors
+    /// - [`QueryError::Stopped`] if the node shuts down or the group is deleted.
+    /// - [`QueryError::Invalid`] for the same reasons as in [`query`](Self::query), or if the call
+    ///   must wait at a gateway with Smalti 0.1. The error then names the member to upgrade.
+    /// - [`QueryError::Busy`] if this client already has 4,096 reads and waits.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::{GroupClient, StateMachine};
+    /// # async fn example(counter: GroupClient<impl StateMachine<Query = (), QueryResult = u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let count = counter.wait_for((), |count| *count >= 100).await?;
+    /// println!("the counter has reached {}", count.result);
+    /// # Ok(()) }
+    /// ```
+    pub async fn wait_for(
+        &self,
+        query: M::Query,
+        mut holds: impl FnMut(&M::QueryResult) -> bool,
+    ) -> Result<Queried<M::QueryResult>, QueryError>
+    where
+        M::Query: Serialize,
+        M::QueryResult: DeserializeOwned,
+    {
+        let mut wait = ClientWait {
+            gateway: &self.gateway,
+            query: encode_query(&query)?,
+            progress: WaitProgress::default(),
+            requested_at: None,
+        };
+        loop {
+            let queried = decode_result(&wait.next().await?)?;
+            if holds(&queried.result) {
+                return Ok(queried);
+            }
+        }
+    }
+}
+
+/// The requests of one [`GroupClient::wait_for`].
+struct ClientWait<'a> {
+    gateway: &'a Gateway,
+    query: Bytes,
+    progress: WaitProgress,
+    /// The time of the last request that waits for a change.
+    requested_at: Option<Instant>,
+}
+
+impl ClientWait<'_> {
+    /// Returns the current result at first, and then the result after each change.
+    async fn next(&mut self) -> Result<Queried<Bytes>, QueryError> {
+        let gateway = self.gateway;
+        let tasks = &gateway.0.queue.tasks;
+        loop {
+            let query = self.query.clone();
+            let result = if let Some(seen) = self.progress.seen() {
+                let elapsed = self.requested_at.map(|at| tasks.runtime().now().since(at));
+                if let Some(rest) = elapsed.and_then(|it| WAIT_INTERVAL.checked_sub(it)) {
+                    tasks.sleep(rest, "wait_for").await;
+                }
+                self.requested_at = Some(tasks.runtime().now());
+                let request = MachineQuery::After(seen, query);
+                gateway.request_machine(ReadMode::Wait, request).await
+            } else {
+                gateway.query_machine(ReadMode::Strong, query).await
+            };
+            match result {
+                Ok(queried) if self.progress.accept(queried.version) => return Ok(queried),
+                Ok(_) | Err(QueryError::Unreachable(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use smalti_base::id::PeerId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::time::{Duration, Instant};
+use smalti_base::wire::WireVersion;
 use smalti_consensus::clients::{
     ClientMachine, ClientMessage, FollowEnd, GatewayMessage, GatewayRefusal, GatewayStatus,
     ReadAnswer, ReadFailure, ReadMode, SelectionInput,
@@ -67,6 +68,7 @@ pub(super) enum ReadRequest {
 #[derive(Clone, Copy)]
 pub(super) struct ServingGateway {
     pub(super) peer: PeerId,
+    pub(super) wire_version: WireVersion,
     pub(super) status: GatewayStatus,
 }
 
@@ -84,6 +86,11 @@ pub(super) struct ClientState {
 }
 
 impl ClientState {
+    /// Returns the gateway if its wire version precedes `since`.
+    pub(super) fn gateway_before(&self, since: WireVersion) -> Option<PeerId> {
+        Some(self.gateway.filter(|it| it.wire_version < since)?.peer)
+    }
+
     /// Returns why the client has no result.
     pub(super) fn explain(&self, groups: &Groups) -> String {
         let connections = &groups.context().connections;
@@ -426,6 +433,7 @@ impl ClientWorker {
         let gateway = self.search.gateway().zip(status);
         let gateway = gateway.map(|(link, status)| ServingGateway {
             peer: link.peer,
+            wire_version: link.sender.wire_version(),
             status,
         });
         self.state.send_modify(|state| state.gateway = gateway);

@@ -10,12 +10,13 @@ use smalti_base::id::{GroupId, PeerId};
 use smalti_consensus::config::LeadershipPreference;
 use smalti_consensus::driver::{Input, TransferError};
 use smalti_consensus::entries::Retention;
-use smalti_consensus::ids::Generation;
+use smalti_consensus::ids::{Generation, Term};
 
 use super::conditions::GroupConditions;
+use super::led_term::LedTerm;
 use super::opened::OpenGroup;
 use crate::groups::admin::operation::OperationRefused;
-use crate::groups::error::CommandError;
+use crate::groups::error::{CommandError, Stopped};
 use crate::groups::member::commands::{SendMode, SendOptions};
 use crate::groups::member::feature::Feature;
 use crate::groups::member::inbox::Event;
@@ -107,6 +108,69 @@ impl GroupAdmin {
     #[must_use]
     pub fn status(&self) -> GroupStatus {
         self.opened.status.get()
+    }
+
+    /// Runs a task whenever this node is the leader, and returns the output of the first one that
+    /// completes.
+    ///
+    /// `task` is called once in each term that this node leads, as soon as the node is
+    /// [online](GroupConditions::online). Its replica then has all writes of the earlier leaders.
+    /// The future is dropped when that leadership ends, even if the node is elected again
+    /// immediately. An output that it produces afterwards is discarded. The future is also dropped
+    /// if the generation [is sealed](GroupStatus::is_sealed). If an operator keeps that generation,
+    /// the task starts again, possibly in the same term.
+    ///
+    /// **Two tasks can overlap**, because a partitioned or paused leader learns late that it was
+    /// replaced. Pass the term to [`execute_in_term`](crate::groups::Group::execute_in_term), and
+    /// protect other effects with a [lease](crate::leases) or make them idempotent.
+    ///
+    /// The task runs inside the returned future, and is not spawned. It can be dropped at any
+    /// `await`, so it must be able to resume from the replicated state. An error that it returns
+    /// ends the call like any other output.
+    ///
+    /// # Errors
+    /// Returns [`Stopped`] if the group stops on this node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the running task. Another call starts a new task, even in the same
+    /// term.
+    ///
+    /// # Examples
+    /// ```
+    /// use smalti::groups::{Group, StateMachine, Term};
+    ///
+    /// async fn produce_blocks<M: StateMachine<Command = ()>>(
+    ///     chain: &Group<M>,
+    /// ) -> Result<(), smalti::Error> {
+    ///     let produce = |term: Term| async move {
+    ///         loop {
+    ///             chain.execute_in_term(term, ()).await?;
+    ///         }
+    ///     };
+    ///     chain.while_leader(produce).await?
+    /// }
+    /// ```
+    #[doc(alias("singleton", "leader_only"))]
+    pub async fn while_leader<F: Future>(
+        &self,
+        mut task: impl FnMut(Term) -> F,
+    ) -> Result<F::Output, Stopped> {
+        loop {
+            let led = LedTerm::next(&self.opened).await?;
+            let mut ended = led.ended(&self.opened);
+            let output = crate::select! {
+                ended = &mut ended => {
+                    ended?;
+                    continue;
+                },
+                output = async { task(led.term).await } => output,
+            };
+            // On another thread, the term can end during the last poll of the task. The resulting
+            // `NotLeader` must not end the call.
+            if !ended.is_condition_met() {
+                return Ok(output);
+            }
+        }
     }
 
     /// Subscribes to the group's future events.
@@ -388,7 +452,7 @@ impl GroupAdmin {
     ///
     /// If this node votes, the leader first transfers the vote to a learner or reduces the number
     /// of voters. That usually takes a few round trips. The group then stops on this node with
-    /// [`Stopped::Left`](crate::groups::Stopped::Left), and the node can join it again as a new
+    /// [`Stopped::Left`], and the node can join it again as a new
     /// member. An in-memory group ends when its last member leaves.
     ///
     /// # Errors
@@ -420,7 +484,7 @@ impl GroupAdmin {
     /// Deletes the group and its data on all nodes. This cannot be undone.
     ///
     /// The deletion is committed like a command, so it requires a quorum of the voters. Each member
-    /// stops with [`Stopped::Deleted`](crate::groups::Stopped::Deleted) and erases its data, and a
+    /// stops with [`Stopped::Deleted`] and erases its data, and a
     /// member that is down does so when it returns. The handles of a collection are then empty, and
     /// connected clients stop. Joining the group again creates an empty group. If a majority of the
     /// voters is lost permanently, [`recover`](Self::recover) the group first.

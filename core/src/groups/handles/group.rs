@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use smalti_base::id::{GroupId, PeerId};
 use smalti_base::text::Name;
+use smalti_base::time::Duration;
 use smalti_consensus::application::ReplicatedState;
 use smalti_consensus::config::Config;
 use smalti_consensus::ids::{Index, Position, Term};
@@ -19,11 +20,15 @@ use crate::groups::member::commands::{CommandSender, SendMode, SendOptions};
 use crate::groups::member::local::LocalMember;
 use crate::groups::member::pending::{Executed, Pending, PendingMany, Submitted, SubmittedMany};
 use crate::groups::member::query::{self, Consistency, Queried};
+use crate::groups::member::wait::{WaitProgress, changed_since};
 use crate::groups::state::adapter::Adapter;
 use crate::groups::state::machine::{NoOp, StateMachine};
 use crate::groups::status::{Bonds, GroupStatus};
 use crate::runtime::coop::cooperate;
 use crate::watch;
+
+/// The delay after which [`Group::wait_for`] repeats a strong query that has failed.
+const WAIT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A handle of a Raft group, which executes commands, runs queries and reports the group's status.
 ///
@@ -384,6 +389,61 @@ impl<M: StateMachine> Group<M> {
     ) -> Result<Queried<M::QueryResult>, QueryError> {
         let read = |adapter: &Adapter<M>| adapter.machine.query(query);
         self.read_state(consistency, read).await
+    }
+
+    /// Waits until the result of `query` satisfies `holds`, and returns that result.
+    ///
+    /// The first query is [strong](Consistency::Strong), so `holds` never sees a state that was
+    /// replaced before the call. The query then runs again whenever this node has applied further
+    /// entries, and its results never go back. After a generation change, the next query is strong
+    /// again. Several entries can be applied between two queries, so a state that does not last can
+    /// be missed.
+    ///
+    /// The method has no timeout, and continues across elections and a loss of quorum. Each waiting
+    /// call runs its query after each batch of writes, so the query should be cheap.
+    ///
+    /// # Errors
+    /// [`QueryError::Stopped`] if the group stops on this node.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::groups::StateMachine;
+    /// # async fn example(
+    /// #     counter: smalti::Group<impl StateMachine<Query = (), QueryResult = u64>>,
+    /// # ) -> Result<(), Box<dyn std::error::Error>> {
+    /// let count = counter.wait_for((), |count| *count >= 100).await?;
+    /// println!("the counter has reached {}", count.result);
+    /// # Ok(()) }
+    /// ```
+    pub async fn wait_for(
+        &self,
+        query: M::Query,
+        mut holds: impl FnMut(&M::QueryResult) -> bool,
+    ) -> Result<Queried<M::QueryResult>, QueryError>
+    where
+        M::Query: Clone,
+    {
+        let mut progress = WaitProgress::default();
+        loop {
+            let mut consistency = Consistency::Strong;
+            if let Some(seen) = progress.seen() {
+                let changed = changed_since(&self.opened, seen);
+                changed.await.map_err(QueryError::Stopped)?;
+                consistency = Consistency::Weak;
+            }
+            let queried = self.query(query.clone(), consistency);
+            match queried.await {
+                Ok(queried) if progress.accept(queried.version) && holds(&queried.result) => {
+                    return Ok(queried);
+                }
+                Ok(_) => {}
+                Err(error @ QueryError::Stopped(_)) => return Err(error),
+                Err(_) => self.opened.tasks.sleep(WAIT_RETRY_DELAY, "wait_for").await,
+            }
+        }
     }
 
     /// Calls `read` with the group's state, whose type must be `S`.

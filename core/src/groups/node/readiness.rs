@@ -8,11 +8,12 @@ use smalti_base::id::GroupId;
 use smalti_base::time::{Duration, Instant};
 
 use super::interest::Interest;
-use super::table::MemberTable;
+use super::table::{ListedMember, MemberTable};
 use crate::discovery::cli::lasting_peers;
 use crate::groups::member::inbox::Event;
+use crate::groups::status::GroupStatus;
 use crate::groups::status::health::{ReadinessScope, Unavailable};
-use crate::groups::status::metrics::GroupMetrics;
+use crate::groups::status::metrics::{GroupMetrics, StateMachineReport};
 use crate::groups::supervisor::{Decision, Input};
 use crate::store::Store;
 
@@ -135,6 +136,7 @@ impl Readiness {
             let lacks_copies = status.has_lost_replica || (status.replicas == 1 && !is_alone);
             GroupMetrics {
                 log: None,
+                state_machine: state_machine_report(&member, &status),
                 group: member.group,
                 name: member.name.clone(),
                 blocks_readiness: unavailable.as_ref().is_some_and(blocks),
@@ -194,6 +196,19 @@ impl Readiness {
             }
         }
     }
+}
+
+fn state_machine_report(member: &ListedMember, status: &GroupStatus) -> Option<StateMachineReport> {
+    if member.settings.contents.is_some() || member.is_passive || status.flags.is_passive {
+        return None;
+    }
+    let events = member.event_store.get()?.status();
+    Some(StateMachineReport {
+        version: member.settings.version,
+        highest_required_version: status.highest_required_version,
+        timers: status.timers,
+        events: events.first..events.lineage.end(),
+    })
 }
 
 /// The number of consecutive reviews in which each group has had a problem.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use smalti_base::id::UniqueId;
 use smalti_base::sync::IgnorePoison;
 use smalti_base::value::{self, DecodeError, EncodeError};
+use smalti_base::wire::WireDecodeError;
 use smalti_base::{mutant, wire};
 use smalti_consensus::application::{
     ApplyContext, ChunkStream, Fingerprinter, FrozenState, OutputsBuilder, ReplicatedState,
@@ -37,6 +38,11 @@ pub(crate) struct Versions {
 impl Versions {
     fn write(self, out: &mut BytesMut) {
         wire::encode_into(&self, out).expect("numbers can always be encoded");
+    }
+
+    /// Returns the version that an encoded command requires.
+    pub(in crate::groups) fn required_by(mut command: &[u8]) -> Result<u32, WireDecodeError> {
+        wire::take(&mut command).map(|versions: Self| versions.required)
     }
 
     /// Removes the header from a snapshot.

@@ -1,5 +1,7 @@
 //! The metrics of one group, and of the disk that the groups share.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 use smalti_base::id::GroupId;
 use smalti_base::text::Name;
@@ -28,6 +30,8 @@ pub struct GroupMetrics {
     pub is_under_replicated: bool,
     /// The messages and the consumer groups, if the group is a log that is open or hosted.
     pub log: Option<smalti_collections::log::LogStats>,
+    /// The versions, the timers and the events, if this node runs an application's state machine.
+    pub state_machine: Option<StateMachineReport>,
     /// The latency of this node's commands, from submission until they are applied locally.
     pub commands: HistogramSnapshot,
     /// The latency of this node's strong reads.
@@ -36,6 +40,32 @@ pub struct GroupMetrics {
     pub applies: HistogramSnapshot,
     /// The duration of each period in which this node knew no leader.
     pub elections: HistogramSnapshot,
+}
+
+/// The state of an application's [`StateMachine`](crate::groups::StateMachine) on one member.
+///
+/// Collections, logs and [passive](crate::groups::MemberFlags::is_passive) members have no such
+/// report. A member that has stopped reports its last state.
+///
+/// # Examples
+/// ```
+/// fn can_roll_back(report: &smalti::admin::StateMachineReport, previous_version: u32) -> bool {
+///     report.highest_required_version <= previous_version
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StateMachineReport {
+    /// The [`VERSION`](crate::groups::StateMachine::VERSION) that the member runs.
+    pub version: u32,
+    /// The highest version that an applied command has
+    /// [required](crate::groups::StateMachine::required_version). A member with a lower version
+    /// stops.
+    pub highest_required_version: u32,
+    /// The number of timers that are set.
+    pub timers: u64,
+    /// The offsets of the retained events. The end is the offset of the next event.
+    pub events: Range<u64>,
 }
 
 /// The state of a node's data directory. The sizes are measured every 10 s.

@@ -62,6 +62,9 @@ pub struct GroupStatus {
     /// The number of client commands applied in this generation. The count is equal on all members
     /// that have applied the same entries.
     pub commands: u64,
+    /// See [`StateMachineReport`](metrics::StateMachineReport).
+    pub(in crate::groups) highest_required_version: u32,
+    pub(in crate::groups) timers: u64,
     /// Whether the node knows the leader and has caught up. To catch up, it must apply all writes
     /// that were acknowledged before it learned of that leader. A node that has just joined also
     /// stays offline while it [waits to become a voter](MemberFlags::awaits_vote).
@@ -134,6 +137,8 @@ impl GroupStatus {
             committed: Index::ZERO,
             applied: Index::ZERO,
             commands: 0,
+            highest_required_version: 0,
+            timers: 0,
             undecodable_values: 0,
             missing_events: Vec::new(),
             is_online: false,
@@ -177,6 +182,8 @@ impl GroupStatus {
             committed: status.commit,
             applied: status.applied,
             commands: status.commands,
+            highest_required_version: status.highest_required_version,
+            timers: status.timers,
             is_online: status.flags.is_ready,
             flags: status.flags,
             undecodable_values: 0,

@@ -690,6 +690,9 @@ impl GroupWorker {
                         std::mem::replace(&mut it.generation, generation) != generation
                     });
                 }
+                if matches!(outcome, Outcome::Rejected(Rejection::NotLeader)) {
+                    self.publish_deposal();
+                }
                 let outcome = self.reported_outcome(outcome);
                 if let Some((sent, count)) = self.calls.ended(call, outcome) {
                     let took = self.now().since(sent);
@@ -721,6 +724,19 @@ impl GroupWorker {
             Output::Stopped(reason) => {
                 self.stopped.get_or_insert(reason.into());
             }
+        }
+    }
+
+    /// Publishes the end of a leadership before the end of the turn. `while_leader` must notice it
+    /// before its task can fail with `NotLeader` on another thread.
+    fn publish_deposal(&self) {
+        let status = self.parts.machine.status();
+        if self.published.is_leader() && status.role != self.published.role {
+            self.member.status.send_modify(|it| {
+                it.role = status.role;
+                it.leader = None;
+                it.is_online = false;
+            });
         }
     }
 

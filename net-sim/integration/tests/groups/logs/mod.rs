@@ -11,6 +11,7 @@ mod consumers;
 mod dropped_handles;
 mod forgetting;
 mod keys_and_ids;
+mod machines;
 mod refused_opens;
 mod sequencer;
 mod timers;

@@ -4,8 +4,8 @@ use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
 use super::{
-    appending, backups, clients, consumer_groups, event_digests, failover, power_failures,
-    retention, reused_offsets, storage, timers,
+    appending, backups, clients, consumer_groups, event_digests, failover, machines,
+    power_failures, retention, reused_offsets, storage, timers,
 };
 
 fn assert_detected(mutant: Mutant, test: fn(ConsensusConfig), expected: &'static str) {
@@ -318,6 +318,33 @@ fn short_read_awaits_turn() {
         Mutant::ShortReadAwaitsTurn,
         clients::bulk::a_short_message_does_not_wait_for_the_turns_of_large_ones,
         "is delayed",
+    );
+}
+
+#[test]
+fn waiter_holds_turn() {
+    assert_detected_on_thread(
+        Mutant::WaiterHoldsTurn,
+        machines::the_waits_of_a_client_are_paced_and_block_no_query,
+        "the query is blocked",
+    );
+}
+
+#[test]
+fn leader_task_outlives_term() {
+    assert_detected_on_thread(
+        Mutant::LeaderTaskOutlivesTerm,
+        machines::a_leader_task_starts_once_per_term_and_ends_with_it,
+        "the task of a former leader is dropped",
+    );
+}
+
+#[test]
+fn encoded_version_ignored() {
+    assert_detected_on_thread(
+        Mutant::EncodedVersionIgnored,
+        machines::an_untyped_command_stops_no_older_member,
+        "the voter prevents it",
     );
 }
 
