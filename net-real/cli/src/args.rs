@@ -13,6 +13,7 @@ use smalti::groups::Cursor;
 use smalti_base::setting::address;
 
 use crate::data::element::RangeArguments;
+use crate::data::machine::QueryArguments;
 use crate::data::write::WriteArguments;
 use crate::data::{CollectionArguments, GetArguments, TapArguments};
 use crate::derive::DerivedSetting;
@@ -83,7 +84,9 @@ impl Arguments {
             Command::Put { arguments, .. }
             | Command::Remove { arguments, .. }
             | Command::Revoke { arguments, .. }
-            | Command::Append { arguments, .. } => (1, arguments.observer.common.logging),
+            | Command::Append { arguments, .. }
+            | Command::Execute { arguments, .. } => (1, arguments.observer.common.logging),
+            Command::Query(query) => (1, query.observer.common.logging),
             Command::Tap(tap) => (1, tap.observer.common.logging),
             Command::Dashboard(dashboard) => (1, dashboard.observer.common.logging),
             Command::Group { command } => (1, command.arguments().observer.common.logging),
@@ -253,6 +256,34 @@ pub(crate) enum Command {
         /// Append nothing if the log has seen this id recently, by default within 2 minutes
         #[arg(long, value_name = "ID")]
         message_id: Option<String>,
+
+        #[command(flatten)]
+        arguments: WriteArguments,
+    },
+    /// Query a custom state machine, and print the result
+    ///
+    /// The members must call `serve_queries`. The query is the JSON of the application's type:
+    /// null for (), a name for a variant without fields, or an object. The read is linearizable,
+    /// and requires the same credentials as `smalti get`.
+    ///
+    /// Example: smalti query group:scheduler '{"Job":7}' -n market -b "$NODE"
+    #[command(allow_negative_numbers = true)]
+    Query(QueryArguments),
+    /// Execute a command of a custom state machine
+    ///
+    /// A member converts the JSON to the application's type, and rejects it if a field is unknown.
+    /// The command is also rejected if it requires a version that a voter lacks. It is applied at
+    /// most once, and its output is printed. The credentials are those of `smalti put`.
+    ///
+    /// Example: smalti execute group:scheduler '{"Cancel":7}' -n market -b "$NODE"
+    #[command(allow_negative_numbers = true)]
+    Execute {
+        /// The group as group:NAME, or its full id
+        #[arg(value_name = "GROUP")]
+        name: String,
+
+        /// The command as JSON or as a plain string, or - for standard input
+        command: String,
 
         #[command(flatten)]
         arguments: WriteArguments,

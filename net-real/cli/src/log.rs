@@ -13,7 +13,8 @@ use crate::{Failure, data, group};
 pub(crate) enum LogCommand {
     /// Print the messages of a log as JSON lines
     ///
-    /// The command does not join the log, and has no effect on its consumer groups.
+    /// The command does not join the log, and has no effect on its consumer groups. LOG can also be
+    /// a group with a custom state machine, whose events are printed.
     ///
     /// Example: smalti log read orders --last 10 --follow
     Read {

@@ -23,6 +23,7 @@ use clap::CommandFactory;
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, Verbosity};
+use crate::data::machine::{execute, query};
 use crate::data::output::note;
 use crate::data::write::{append, put, remove, revoke};
 
@@ -80,6 +81,12 @@ fn main() -> ExitCode {
             let appending = append(&name, arguments, message, message_key, message_id);
             exit_code_of_check(runtime.block_on(appending))
         }
+        Command::Query(arguments) => exit_code_of_check(runtime.block_on(query(arguments))),
+        Command::Execute {
+            name,
+            command,
+            arguments,
+        } => exit_code_of_check(runtime.block_on(execute(&name, arguments, command))),
         Command::Tap(arguments) => exit_code_of_check(runtime.block_on(data::tap(arguments))),
         Command::Completions { shell } => exit_code(completions(shell)),
         Command::Id(arguments) => exit_code(id::run(&arguments)),

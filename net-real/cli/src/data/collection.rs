@@ -11,8 +11,11 @@ use smalti_core::internal::raw::{ChangeKind, CollectionKind, Row, RowQuery};
 use super::element::find_key;
 use super::json::to_json;
 use super::operand::Operand;
-use super::output::{note, until_closed};
-use super::{CollectionArguments, GetArguments, Line, collection, connect, failed, finish};
+use super::output::until_closed;
+use super::{
+    CollectionArguments, GetArguments, Line, collection, connect, failed, finish, warn_if_stale,
+    with_version,
+};
 use crate::Failure;
 use crate::group::Credentials;
 use crate::observer::observe_members;
@@ -49,12 +52,7 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
     observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, consistency).await?;
         let client = collection(observer, &name, &gateway)?;
-        if let Some(peer) = gateway.peer().filter(|_| gateway.leader().is_none()) {
-            note(format_args!(
-                "warning: {} has no leader, so its data may be stale",
-                peer.short()
-            ));
-        }
+        warn_if_stale(&gateway);
         let keys = match &wanted {
             Some(wanted) => {
                 let key = Bound::Included(find_key(&client, &name, wanted).await?);
@@ -128,10 +126,6 @@ async fn run(arguments: CollectionArguments, get: Option<GetArguments>) -> Resul
         .await
     })
     .await
-}
-
-fn with_version(line: Line, version: Option<Version>) -> Line {
-    line.with("version", version.map(|it| it.index.0))
 }
 
 fn row_line(row: &Row, kind: CollectionKind, watch: bool, version: Option<Version>) -> Line {

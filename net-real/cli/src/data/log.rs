@@ -1,6 +1,7 @@
 //! The commands of `smalti log` that print data.
 
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::pin;
 use std::task::Poll;
 
@@ -11,12 +12,13 @@ use smalti::Consistency;
 use smalti::groups::Gateway;
 use smalti::logs::{Log, LogError};
 use smalti::streams::{Consumer, ConsumerEvent, Meta, Start};
-use smalti_core::internal::raw::{self, EncodedMessage, RawClient};
+use smalti_core::internal::raw::{self, EncodedMessage};
 
 use super::json::to_json;
 use super::output::{note, until_closed};
+use super::source::TIMEOUT;
 use super::untyped::Untyped;
-use super::{Line, connect, failed, finish};
+use super::{GroupContents, Line, connect, failed, finish};
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, consumer_group};
 use crate::observer::{Observer, observe_members};
@@ -76,14 +78,10 @@ pub(super) fn open(
     name: &str,
     gateway: &Gateway,
 ) -> Result<Log<Untyped, Gateway>, Failure> {
-    raw::log(observer.network(), gateway).ok_or_else(|| match RawClient::new(gateway) {
-        Some(_) => failed(format_args!(
-            "'{name}' is a collection; use `smalti get` or `smalti put`"
-        )),
-        None => failed(format_args!(
-            "'{name}' is a custom state machine, and not a log"
-        )),
-    })
+    match GroupContents::of(observer, gateway) {
+        GroupContents::Log(log) => Ok(log),
+        other => Err(other.unexpected(name)),
+    }
 }
 
 /// Prints the dead letters of the consumer group `wanted`, or of all consumer groups.
@@ -149,7 +147,22 @@ pub(crate) async fn blocking_key(
     finish(printed.await, false)
 }
 
-/// Prints the messages of a log.
+/// Returns the offsets of the events that a custom state machine retains.
+async fn event_offsets(observer: &Observer, gateway: &Gateway) -> Result<Range<u64>, Failure> {
+    let resolve = async |start| {
+        let builder = raw::outputs::<EncodedMessage>(observer.network(), gateway);
+        let consumer = builder.start(start).build().map_err(failed)?;
+        let subscribed = tokio::time::timeout(TIMEOUT, consumer.when().subscribed()).await;
+        let subscribed = subscribed.map_err(|_| {
+            failed("no member has provided the events; `smalti inspect` reports the reason")
+        })?;
+        subscribed.map_err(failed)?;
+        raw::next_offset(&consumer).ok_or_else(|| interrupted(&consumer))
+    };
+    Ok(resolve(Start::Oldest).await?..resolve(Start::Now).await?)
+}
+
+/// Prints the messages of a log, or the events of a custom state machine.
 pub(crate) async fn read(
     arguments: LogArguments,
     selection: MessageSelection,
@@ -159,17 +172,24 @@ pub(crate) async fn read(
     let key = credentials.key();
     let printed = observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, Consistency::Strong).await?;
-        let offsets = open(observer, &name, &gateway)?
-            .offsets()
-            .await
-            .map_err(failed)?;
+        let has_filter = selection.message_key.is_some() || selection.prefix.is_some();
+        let offsets = match GroupContents::of(observer, &gateway) {
+            GroupContents::Log(log) => log.offsets().await.map_err(failed)?,
+            GroupContents::StateMachine(_) if has_filter => {
+                return Err(failed(format_args!(
+                    "the events of '{name}' have no keys; omit --message-key and --prefix"
+                )));
+            }
+            GroupContents::StateMachine(_) => event_offsets(observer, &gateway).await?,
+            other @ GroupContents::Collection(_) => return Err(other.unexpected(&name)),
+        };
         let last = selection
             .last
             .map_or(0, |count| offsets.end.saturating_sub(count));
         let first = selection.from.unwrap_or_else(|| last.max(offsets.start));
         if first > offsets.end {
             return Err(Failure::Impossible(format!(
-                "log '{name}' has only the offsets {offsets:?}"
+                "'{name}' has only the offsets {offsets:?}"
             )));
         }
         if first < offsets.start {

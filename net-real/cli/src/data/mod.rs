@@ -4,6 +4,7 @@ mod collection;
 pub(crate) mod element;
 pub(crate) mod json;
 pub(crate) mod log;
+pub(crate) mod machine;
 mod operand;
 pub(crate) mod output;
 pub(crate) mod source;
@@ -15,12 +16,14 @@ use std::io::ErrorKind;
 
 use clap::Args;
 use smalti::Consistency;
-use smalti::groups::Gateway;
+use smalti::groups::{Gateway, Version};
+use smalti::logs::Log;
 use smalti_base::text::escape_json;
-use smalti_core::internal::raw::{self, RawClient};
+use smalti_core::internal::raw::{self, RawClient, RawMachineClient};
 
 pub(crate) use self::collection::{get, watch};
 pub(crate) use self::tap::tap;
+use self::untyped::Untyped;
 use crate::args::ObserverArguments;
 use crate::group::{CredentialArguments, Credentials, TicketOptions, UNCHECKED_TICKETS, search};
 use crate::observer::Observer;
@@ -108,16 +111,52 @@ async fn connect(
     Ok(gateway)
 }
 
+fn warn_if_stale(gateway: &Gateway) {
+    if let Some(peer) = gateway.peer().filter(|_| gateway.leader().is_none()) {
+        output::note(format_args!(
+            "warning: {} has no leader, so its data may be stale",
+            peer.short()
+        ));
+    }
+}
+
+/// The client for the kind of group that a gateway serves.
+enum GroupContents {
+    Collection(RawClient),
+    Log(Log<Untyped, Gateway>),
+    StateMachine(RawMachineClient),
+}
+
+impl GroupContents {
+    fn of(observer: &Observer, gateway: &Gateway) -> Self {
+        let collection = RawClient::new(gateway).map(Self::Collection);
+        let known = collection.or_else(|| raw::log(observer.network(), gateway).map(Self::Log));
+        known.unwrap_or_else(|| Self::StateMachine(RawMachineClient::new(gateway)))
+    }
+
+    /// Returns the failure of a command for another kind of group.
+    fn unexpected(&self, name: &str) -> Failure {
+        let advice = match self {
+            Self::Collection(_) => "a collection; use `smalti get` or `smalti put`",
+            Self::Log(_) => "a log; use `smalti log read` or `smalti append`",
+            Self::StateMachine(_) => {
+                "a custom state machine; use `smalti query`, `smalti execute` or `smalti log read`"
+            }
+        };
+        failed(format_args!("'{name}' is {advice}"))
+    }
+}
+
 /// Returns the client of the group `name`, which must be a collection.
 fn collection(observer: &Observer, name: &str, gateway: &Gateway) -> Result<RawClient, Failure> {
-    RawClient::new(gateway).ok_or_else(|| match raw::log::<()>(observer.network(), gateway) {
-        Some(_) => failed(format_args!(
-            "'{name}' is a log; use `smalti log read` or `smalti append`"
-        )),
-        None => failed(format_args!(
-            "'{name}' is a custom state machine, which has no entries"
-        )),
-    })
+    match GroupContents::of(observer, gateway) {
+        GroupContents::Collection(client) => Ok(client),
+        other => Err(other.unexpected(name)),
+    }
+}
+
+fn with_version(line: Line, version: Option<Version>) -> Line {
+    line.with("version", version.map(|it| it.index.0))
 }
 
 /// A builder for a JSON object whose values are already JSON text. The values are not parsed again,

@@ -1,4 +1,4 @@
-//! Connects a command to a collection or a log as a client.
+//! Connects a command to a group as a client.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::observer::Observer;
 
 /// The timeout of the connection, and of each read or write. It is longer than the time for which a
 /// member waits for this node's tickets.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the selected group, which errors call `wanted`.
 pub(crate) async fn connect(

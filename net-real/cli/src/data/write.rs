@@ -33,7 +33,7 @@ pub(crate) struct WriteArguments {
 }
 
 /// Connects to the group `name`, runs `write`, and prints its result.
-async fn run(
+pub(super) async fn run(
     name: &str,
     arguments: WriteArguments,
     write: impl AsyncFnOnce(&Observer, Gateway) -> Result<Line, Failure>,
@@ -56,7 +56,7 @@ async fn run(
     .await
 }
 
-fn read_only() -> Failure {
+pub(super) fn read_only() -> Failure {
     Failure::Impossible("writing requires the write key; pass it with --write-key-file".to_owned())
 }
 

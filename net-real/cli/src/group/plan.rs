@@ -481,6 +481,7 @@ mod tests {
             passive: false,
             conflict: None,
             diverged_at: None,
+            state_machine: None,
             peer: peer(byte),
             role: "follower",
             online: has_quorum,

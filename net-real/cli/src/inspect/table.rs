@@ -20,6 +20,8 @@ impl Report {
         append(&mut text, FUNCTION_COLUMNS, functions);
         let groups = self.groups.iter().flat_map(member_rows).collect();
         append(&mut text, MEMBER_COLUMNS, groups);
+        let machines = self.groups.iter().flat_map(state_machine_rows).collect();
+        append(&mut text, STATE_MACHINE_COLUMNS, machines);
         let logs = self.groups.iter().flat_map(log_rows).collect();
         append(&mut text, LOG_COLUMNS, logs);
         let disks = self.peers.iter().filter_map(disk_row).collect();
@@ -128,6 +130,46 @@ fn peer_row(peer: &Peer) -> [String; 6] {
     ]
 }
 
+/// The columns of [`state_machine_rows`].
+const STATE_MACHINE_COLUMNS: [&str; 6] = [
+    "STATE MACHINE",
+    "PEER",
+    "VERSION",
+    "REQUIRED",
+    "TIMERS",
+    "EVENTS",
+];
+
+/// Returns one row for each member of a group with a custom state machine. Passive members and
+/// those with Smalti 0.1 report no values.
+fn state_machine_rows(group: &Group) -> Vec<[String; 6]> {
+    if group.members.iter().all(|it| it.state_machine.is_none()) {
+        return Vec::new();
+    }
+    let mut name = Some(shortened(&group.name));
+    let rows = leader_first(group).into_iter().map(|member| {
+        let values = member.state_machine.as_ref().map(|it| {
+            [
+                it.version.to_string(),
+                it.highest_required_version.to_string(),
+                it.timers.to_string(),
+                format!("{:?}", it.events),
+            ]
+        });
+        let [version, required, timers, events] =
+            values.unwrap_or_else(|| ["-"; 4].map(str::to_owned));
+        let name = name.take().unwrap_or_default();
+        [name, member.peer.short(), version, required, timers, events]
+    });
+    rows.collect()
+}
+
+fn leader_first(group: &Group) -> Vec<&Member> {
+    let mut members: Vec<&Member> = group.members.iter().collect();
+    members.sort_by_cached_key(|member| (member.role != "leader", member.peer.short()));
+    members
+}
+
 /// The columns of [`log_rows`].
 const LOG_COLUMNS: [&str; 8] = [
     "LOG",
@@ -232,8 +274,7 @@ fn member_rows(group: &Group) -> Vec<[String; 8]> {
             state,
         ]
     };
-    let mut members: Vec<&Member> = group.members.iter().collect();
-    members.sort_by_cached_key(|member| (member.role != "leader", member.peer.short()));
+    let members = leader_first(group);
     let absent = group.voters.iter();
     let absent = absent.filter(|voter| !members.iter().any(|it| it.peer == **voter));
     let mut rows: Vec<_> = members
@@ -392,6 +433,7 @@ no problems
             passive: false,
             conflict: None,
             diverged_at: None,
+            state_machine: None,
             peer: peer(byte),
             role,
             online,

@@ -273,6 +273,7 @@ mod tests {
             stranded: None,
             conflict: None,
             diverged_at: None,
+            state_machine: None,
             unavailable: None,
         };
         let group = |name: &str| Group {

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::Serialize;
-use smalti::admin::{FunctionReport, GroupReport, HistoryReport, Inspection, StreamReport};
+use smalti::admin::{
+    FunctionReport, GroupReport, HistoryReport, Inspection, StateMachineReport, StreamReport,
+};
 use smalti::discovery::Catalog;
 use smalti::groups::{Conflict, Generation, Role, Unavailable, Waiting};
 use smalti::logs::{LogStats, Retention};
@@ -197,6 +199,8 @@ pub(crate) struct Member {
     pub(crate) diverged_at: Option<u64>,
     /// Why the group cannot serve on this member, or `None` if it can.
     pub(crate) unavailable: Option<Reason>,
+    /// The versions, the timers and the events, if the member reports a custom state machine.
+    pub(crate) state_machine: Option<StateMachineReport>,
 }
 
 /// The way in which the online generation of a group has succeeded that of a stranded member.
@@ -515,6 +519,7 @@ fn groups(answers: &InspectionResponses<'_>) -> Vec<Group> {
             conflict: it.conflict,
             diverged_at: it.diverged_at.map(|index| index.0),
             unavailable: it.unavailable.as_ref().map(Reason::from),
+            state_machine: it.state_machine.clone(),
         });
         Some(Group {
             id,

@@ -8,6 +8,7 @@ mod data;
 mod flood;
 mod leaks;
 mod logs;
+mod machines;
 mod peers;
 mod pipes;
 mod replicas;
