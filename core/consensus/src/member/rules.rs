@@ -117,7 +117,22 @@ impl RulesProposal {
 
 #[cfg(test)]
 mod tests {
-    use super::next_release;
+    use smalti_base::id::{Incarnation, PeerId};
+
+    use super::*;
+    use crate::context::test_samples::context;
+
+    #[test]
+    fn a_member_of_an_earlier_release_is_named() {
+        let mut ctx = context();
+        let old = PeerId::from_bytes([2; 32]);
+        let peer = ctx.peers.entry(old).or_default();
+        peer.incarnation = Some(Incarnation::from_bytes([2; 16]));
+        peer.supported_release = 3;
+        let blocker = |release| release_blocker(&ctx, &Configuration::default(), release);
+        assert_eq!(blocker(3), None);
+        assert_eq!(blocker(4), Some(ReleaseBlocker::TooOld(old)));
+    }
 
     #[test]
     fn a_release_is_used_only_if_it_is_needed_and_supported() {

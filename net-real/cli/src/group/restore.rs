@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, SeekFrom};
+use std::ops::Range;
 use std::time::Duration;
 
 use smalti::admin::{Backup, BackupInfo};
@@ -25,7 +26,7 @@ use super::{confirm, print_line};
 use crate::Failure;
 use crate::data::output::note;
 use crate::inspect::table::human_duration;
-use crate::observer::{Claim, Observer};
+use crate::observer::{Claim, Group, Observer};
 
 const OMITTED_EVENTS: &str = "warning: a node wrote this backup before it replaced its state, so \
                               it contains no log messages or emitted events";
@@ -338,7 +339,8 @@ async fn plan(
         (leader, _) => leader,
     };
     let peer = peer.map_err(Failure::Impossible)?;
-    print_line(&effect(&name, info, observer.wall()))?;
+    let events = own_events(group, peer, info)?;
+    print_line(&effect(&name, info, observer.wall(), events))?;
     if info.group() != group.id {
         print_line(
             "warning: the backup is of another group, which has another name or other secrets",
@@ -379,13 +381,63 @@ async fn send(
     ))
 }
 
-/// Describes the effect of a restore for the operator.
-fn effect(name: &Name, info: &BackupInfo, now: WallTime) -> String {
+/// Returns the offsets of the retained events, if the group is a state machine that has emitted
+/// any. Fails if `peer` would not erase the events after the backup, although it must.
+fn own_events(
+    group: &Group,
+    peer: PeerId,
+    info: &BackupInfo,
+) -> Result<Option<Range<u64>>, Failure> {
+    let member = group.members.iter().find(|it| it.peer == peer);
+    let report = member.and_then(|it| it.state_machine.as_ref());
+    let is_state_machine = group.collection.is_none() && group.log.is_none();
+    // Only a member of 0.1.0 omits the report. A group that does not exist yet has no events.
+    if report.is_none()
+        && is_state_machine
+        && !group.voters.is_empty()
+        && info.erases_events_from().is_some()
+    {
+        return Err(Failure::Impossible(format!(
+            "member {} runs Smalti 0.1.0, which cannot erase the events after the backup; \
+             upgrade all members first",
+            peer.short()
+        )));
+    }
+    Ok(report.map(|it| it.events.clone()).filter(|it| it.end > 0))
+}
+
+/// Describes the effect of a restore for the operator. `events` are the group's
+/// [own events](own_events), because of which it receives only the state.
+fn effect(name: &Name, info: &BackupInfo, now: WallTime, events: Option<Range<u64>>) -> String {
     let of = info.name();
     let age = human_duration(now.since(info.created_at()));
-    let messages = messages_of(info);
+    let (messages, later) = match events {
+        Some(events) => (String::new(), effect_on_events(events, info)),
+        None => (messages_of(info), String::new()),
+    };
     format!(
         "group {name} will be restored to the state that group {of} had {age} ago{messages}.\nAll \
-         later writes to group {name} will be LOST, unless another backup contains them."
+         later writes to group {name} will be LOST, unless another backup contains them.{later}"
+    )
+}
+
+/// Describes in further lines whether the group's `events` after the backup remain.
+fn effect_on_events(events: Range<u64>, info: &BackupInfo) -> String {
+    let Some(first) = info.erases_events_from() else {
+        return format!(
+            "\nThe events at offsets {events:?} remain, including those of the lost writes, \
+             because the backup has no hold (`retain_from`)."
+        );
+    };
+    let erased = first.max(events.start)..events.end;
+    let erased = if erased.is_empty() {
+        format!("Any events from offset {first} on")
+    } else {
+        format!("The events at offsets {erased:?}, and any later ones,")
+    };
+    format!(
+        "\n{erased} will be ERASED.\nNo restore returns them, and the `.backup` file that a \
+         durable member writes first has no events.\nThe group then uses rules release 4, so its \
+         members can no longer be rolled back to Smalti 0.1.0."
     )
 }

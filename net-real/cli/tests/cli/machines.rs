@@ -1,7 +1,8 @@
-//! `smalti query`, `execute`, `log read` and `inspect` for a custom state machine.
+//! `smalti query`, `execute`, `log read`, `inspect` and `group restore` for a custom state machine.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::process::Stdio;
+use std::path::Path;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -10,18 +11,23 @@ use smalti::groups::{
     ApplyContext, Group, GroupBuilder, GroupKey, Serialized, StateMachine, WriteKey,
 };
 use smalti::logs::{Log, Retention};
-use smalti::{Network, UniqueId};
+use smalti::{Consistency, Network, UniqueId};
 use smalti_core::internal::{WireVersion, with_wire_version};
 use tokio::io::AsyncWriteExt;
 
 use crate::authorization::node;
-use crate::command::text;
+use crate::command::{Scratch, text};
 use crate::data::{command, fails, output};
 
 #[derive(Serialize, Deserialize)]
 enum JobCommand {
-    Submit { name: String, cost: Option<f64> },
+    Submit {
+        name: String,
+        cost: Option<f64>,
+    },
     Clear,
+    /// Retains all events, as an outbox does until it has sent them.
+    Hold,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +66,7 @@ impl StateMachine for Scheduler {
                 self.0.push(name);
             }
             JobCommand::Clear => self.0.clear(),
+            JobCommand::Hold => context.retain_from(Some(0)),
         }
         self.0.len()
     }
@@ -199,5 +206,57 @@ async fn a_member_of_the_previous_release_serves_queries_but_no_commands() {
     let queried = command(&node, "query jobs Count").output().await.unwrap();
     assert!(text(&queried.stdout).ends_with("\"result\":3}\n"));
     assert!(text(&queried.stderr).contains("ignores misspelled fields"));
+    node.shutdown().await;
+}
+
+/// Backs the group up into `file`, and submits one further job.
+async fn back_up(node: &Network, group: &Group<Scheduler>, file: &Path) {
+    let mut bytes = Vec::new();
+    node.admin().backup(group.id(), &mut bytes).await.unwrap();
+    std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+    std::fs::write(file, bytes).unwrap();
+    let name = "undone".to_owned();
+    let command = JobCommand::Submit { name, cost: None };
+    assert!(group.execute(command).await.is_ok());
+}
+
+async fn restore(node: &Network, file: &Path) -> Output {
+    let mut restore = command(node, "group restore --yes group:jobs");
+    restore.arg(file).output().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_announces_whether_the_later_events_remain() {
+    let scratch = Scratch::new("later-events");
+    let file = scratch.0.join("backup");
+    let node = node().build().await.unwrap();
+    let group = start(scheduler(&node)).await;
+    for expected in ["0..4 remain", "4..5, and any later ones, will be ERASED"] {
+        back_up(&node, &group, &file).await;
+        let restored = restore(&node, &file).await;
+        assert!(restored.status.success(), "{restored:?}");
+        assert!(text(&restored.stdout).contains(expected), "{restored:?}");
+        assert!(group.execute(JobCommand::Hold).await.is_ok());
+    }
+    // The read ends although the last offset has no event.
+    let events = output(&node, "log read group:jobs --from 0").await;
+    assert_eq!(events.lines().count(), 4, "{events}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_must_erase_events_names_a_member_of_the_previous_release() {
+    let scratch = Scratch::new("old-restore");
+    let file = scratch.0.join("backup");
+    let node = with_wire_version(node(), WireVersion::V17);
+    let node = node.build().await.unwrap();
+    let group = start(scheduler(&node)).await;
+    assert!(group.execute(JobCommand::Hold).await.is_ok());
+    back_up(&node, &group, &file).await;
+    let refused = restore(&node, &file).await;
+    let upgrade = format!("member {} runs Smalti 0.1.0", node.local().id().short());
+    assert!(text(&refused.stderr).contains(&upgrade), "{refused:?}");
+    let count = group.query(JobQuery::Count, Consistency::Strong).await;
+    assert_eq!(count.unwrap().result, 4);
     node.shutdown().await;
 }

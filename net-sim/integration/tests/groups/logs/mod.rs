@@ -9,6 +9,7 @@ mod cluster;
 mod consumer_groups;
 mod consumers;
 mod dropped_handles;
+mod erased_events;
 mod forgetting;
 mod keys_and_ids;
 mod machines;

@@ -4,7 +4,7 @@ use smalti_base::{Mutant, assert_noticed};
 use smalti_core::groups::ConsensusConfig;
 
 use super::{
-    appending, backups, clients, consumer_groups, event_digests, failover, machines,
+    appending, backups, clients, consumer_groups, erased_events, event_digests, failover, machines,
     power_failures, retention, reused_offsets, storage, timers,
 };
 
@@ -165,6 +165,15 @@ fn restore_into_messages() {
         Mutant::RestoreIntoMessages,
         backups::assert_other_messages_prevent_a_restore,
         "other messages prevent a restore",
+    );
+}
+
+#[test]
+fn restore_keeps_later_events() {
+    assert_detected_on_thread(
+        Mutant::RestoreKeepsLaterEvents,
+        erased_events::a_restore_erases_the_events_after_a_backup_with_a_hold,
+        "the undone events are skipped",
     );
 }
 

@@ -16,6 +16,8 @@ pub(super) enum SequencerCommand {
     /// Sets a timer, which emits its id after a number of seconds.
     SetTimer(u64, u32),
     CancelTimer(u64),
+    /// Retains the events from an offset on, as an outbox does.
+    Hold(u64),
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -47,6 +49,7 @@ impl StateMachine for Sequencer {
                 assert!(context.set_timer(id, seconds * SECOND).is_ok());
             }
             SequencerCommand::CancelTimer(id) => assert!(context.cancel_timer(id)),
+            SequencerCommand::Hold(offset) => context.retain_from(Some(offset)),
         }
         context.timestamp.as_micros()
     }
