@@ -57,6 +57,8 @@ pub static SCENARIOS: &[&dyn Scenario] = &[
     #[cfg(feature = "all-scenarios")]
     &api::LOGS,
     #[cfg(feature = "all-scenarios")]
+    &api::MACHINES,
+    #[cfg(feature = "all-scenarios")]
     &api::CREATION,
     #[cfg(feature = "all-scenarios")]
     &cluster::DiscoveryChurn,

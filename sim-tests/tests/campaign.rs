@@ -48,6 +48,12 @@ fn generated_workers_get_the_guarantees_of_consumer_groups() {
 }
 
 #[test]
+fn generated_state_machines_get_their_guarantees() {
+    let output = campaign(&["run", "api-machines", "--seeds", "0..50"]);
+    assert!(output.status.success(), "{}", text(&output));
+}
+
+#[test]
 fn full_nodes_are_deterministic_across_processes() {
     let arguments = [
         "replay", "system", "--seed", "5", "--nodes", "3", "--faults",

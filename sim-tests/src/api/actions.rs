@@ -7,7 +7,7 @@ use smalti::PeerId;
 use smalti::admin::Operation;
 
 use super::map::transactions::TransactionBody;
-use super::{functions, logs, streams};
+use super::{functions, logs, machines, streams};
 
 /// The number of different arguments. It is a multiple of the length of each list of choices.
 pub(super) const ARGUMENTS: u8 = 120;
@@ -91,6 +91,22 @@ actions! {
     }
 }
 
+actions! {
+    /// A call on an application's state machine.
+    MachineCall {
+        AddOrder, AddBonus, ExecuteJson, ReadCounter, WaitFor, WaitInCrowd, LeadBriefly,
+        PassLeadership, Upgrade, InspectMachine, TakeBackup, RestoreBackup, ReadEvents,
+    }
+}
+
+impl NodeAction {
+    /// Returns the actions of the worlds that record no writers, which a rollback requires.
+    pub(super) fn without_rollback() -> impl Iterator<Item = StepAction> {
+        let actions = Self::ALL.iter().filter(|it| **it != Self::RollBack);
+        actions.copied().map(StepAction::Node)
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(super) enum StepAction {
@@ -102,6 +118,7 @@ pub(super) enum StepAction {
     Stream(StreamCall),
     Function(FunctionCall),
     Log(LogCall),
+    Machine(MachineCall),
 }
 
 /// The commands with which a node calls `Admin::operate`.
@@ -213,6 +230,7 @@ impl StepAction {
             Self::Stream(call) => call.coverage_point(),
             Self::Function(call) => call.coverage_point(),
             Self::Log(call) => call.coverage_point(),
+            Self::Machine(call) => call.coverage_point(),
         }
     }
 
@@ -227,6 +245,7 @@ impl StepAction {
                 | Self::Stream(_)
                 | Self::Function(_)
                 | Self::Log(_)
+                | Self::Machine(_)
         )
     }
 
@@ -243,6 +262,7 @@ impl StepAction {
             Self::Stream(call) => streams::steps::describe(call, argument),
             Self::Function(call) => functions::steps::describe(call, argument),
             Self::Log(call) => logs::steps::describe(call, argument),
+            Self::Machine(call) => machines::steps::describe(call, argument),
         }
     }
 }

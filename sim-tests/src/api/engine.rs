@@ -13,7 +13,7 @@ use smalti_sim::faults::{FaultPlan, LinkFaults};
 use smalti_sim::internal::with_groups_max;
 use smalti_sim::{Control, Simulation};
 
-use super::actions::{Argument, GroupCall, GuestCall, NodeAction, StepAction};
+use super::actions::{Argument, GroupCall, GuestCall, MachineCall, NodeAction, StepAction};
 use super::excuses::OPERATIONS;
 use super::faults::Outage;
 use super::journal::Journal;
@@ -249,8 +249,10 @@ impl Script {
             self.wait(Duration::from_secs(30), || opening.is_done())
                 .await;
         }
-        if setup.subject == Subject::Log {
-            self.open_log().await;
+        match setup.subject {
+            Subject::Log => self.open_log().await,
+            Subject::Machine => self.open_counter().await,
+            _ => {}
         }
         let mut running = Vec::new();
         for step in &world.steps {
@@ -263,6 +265,7 @@ impl Script {
             Subject::Stream => self.finish_stream(&running).await,
             Subject::Functions => self.finish_functions(&running).await,
             Subject::Log => self.finish_log(&running).await,
+            Subject::Machine => self.finish_counter(&running).await,
             _ => self.finish(world.seed, &running).await,
         }
     }
@@ -288,6 +291,8 @@ impl Script {
         // A call can wait without a limit, and a fault must overlap with the next steps.
         let patience = Duration::from_secs(match step.action {
             StepAction::Group(GroupCall::Recreate) => 30,
+            // The next write would end the delay that this step detects.
+            StepAction::Machine(MachineCall::WaitInCrowd) => 10,
             // The next step is often the work of the new process.
             StepAction::Node(NodeAction::Shutdown) if !self.run.setup.subject.is_group() => 3,
             StepAction::Node(_) | StepAction::Stream(_) | StepAction::Function(_) => 1,
@@ -302,6 +307,10 @@ impl Script {
             None => drop(self.wait(patience, is_done).await),
         }
         completion
+    }
+
+    pub(super) fn all_nodes(&self) -> Vec<usize> {
+        (0..self.run.setup.nodes.len()).collect()
     }
 
     pub(super) fn journal(&self) -> RefMut<'_, Journal> {

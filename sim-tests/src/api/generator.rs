@@ -13,7 +13,7 @@ use super::world::{
     BootstrapList, Credential, NodeSettings, PermanentFault, Protection, Subject, World,
     WorldSetup, WorldStep,
 };
-use super::{WorldKind, creation, full_disk, logs, traffic};
+use super::{WorldKind, creation, full_disk, logs, machines, traffic};
 
 /// The share of the seeds that enable an optional action, in percent.
 const ENABLED_PERCENT: u64 = 40;
@@ -63,6 +63,7 @@ pub(super) fn generate(kind: WorldKind, seed: u64, nodes: Option<usize>) -> Worl
         WorldKind::Streams => &[Subject::Stream],
         WorldKind::Calls => &[Subject::Functions],
         WorldKind::Logs => &[Subject::Log],
+        WorldKind::Machines => return machines::steps::generate(seed, nodes, dice),
         WorldKind::Creation => return creation::generate(seed, nodes, dice),
     });
     if subject == Subject::Log {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use smalti::collections::{
     CollectionBuilder, CollectionConfig, Map, MapClient, MapReader, MapWriter, Replicated, Version,
 };
-use smalti::groups::{ConsensusConfig, Gateway, GroupAdmin, Storage, WriteKey};
+use smalti::groups::{Gateway, GroupAdmin, Storage, WriteKey};
 use smalti::leases::Leases;
 use smalti::tickets::{Ticket, TicketClass, TicketPredicate};
 use smalti::{Error, GroupKey};
@@ -209,13 +209,7 @@ impl AppProcess {
     pub(super) fn config(&self, declaration: Declaration) -> CollectionConfig {
         let setup = &self.run.setup;
         let settings = setup.nodes[self.node];
-        let mut consensus = match settings {
-            NodeSettings::SlowElections => {
-                ConsensusConfig::default().with_election_timeout(Duration::from_secs(3))
-            }
-            NodeSettings::FrequentSnapshots => ConsensusConfig::default().with_snapshot_interval(4),
-            _ => ConsensusConfig::default(),
-        };
+        let mut consensus = settings.consensus_config();
         if declaration == Declaration::OtherSettings {
             consensus = consensus.with_max_voters(3);
         }
@@ -353,7 +347,7 @@ impl AppProcess {
                     _ => TypedHandle::Locks(request.writer(builder).await?),
                 }
             }
-            Subject::Stream | Subject::Functions | Subject::Log => {
+            Subject::Stream | Subject::Functions | Subject::Log | Subject::Machine => {
                 unreachable!("these worlds have other handles")
             }
         })

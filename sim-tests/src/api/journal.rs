@@ -15,6 +15,7 @@ use super::actions::{AdminCommand, NodeAction};
 use super::functions::records::FunctionRecords;
 use super::leases::model::LeaseRecords;
 use super::logs::model::LogRecords;
+use super::machines::model::MachineRecords;
 use super::map::model::MapRecords;
 use super::operator::CommandRecord;
 use super::streams::records::StreamRecords;
@@ -267,6 +268,7 @@ pub(super) struct Journal {
     pub(super) streams: StreamRecords,
     pub(super) functions: FunctionRecords,
     pub(super) logs: LogRecords,
+    pub(super) machines: MachineRecords,
     pub(super) coverage: Coverage,
     /// The violations in the order of their detection. The first one ends the run.
     pub(super) violations: Vec<String>,

@@ -8,7 +8,7 @@ use super::context::FAILOVER;
 use super::journal::{
     CallRecord, CallResult, Declaration, FaultRecord, HandleRole, Journal, Method, Period,
 };
-use super::world::{NodeSettings, Subject};
+use super::world::NodeSettings;
 
 /// The time for an election after 2.5 s without a heartbeat, and for one split vote.
 const ELECTION: Duration = Duration::from_secs(6);
@@ -36,8 +36,8 @@ impl Journal {
         }
         let period = fault.period.extended(self.propagation());
         let before = fault.period.from.minus(Duration::ZERO);
-        let (writers, mut remaining) = if setup.subject == Subject::Log {
-            let members = (0..setup.nodes.len()).filter(|it| !setup.is_log_client(*it));
+        let (writers, mut remaining) = if setup.subject.has_fixed_members() {
+            let members = (0..setup.nodes.len()).filter(|it| !setup.is_diskless_client(*it));
             (members.clone().collect(), members.collect())
         } else {
             let remaining = self.writer_nodes(before.until(period.until));

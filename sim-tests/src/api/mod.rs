@@ -10,6 +10,7 @@
 //! | `audit` | The end of a run, where each node must be able to use the feature |
 //! | `process`, `handles` | The application on each node |
 //! | `groups`, `map`, `leases`, `guest`, `streams`, `functions`, `logs` | The features and models |
+//! | `machines` | An application's own state machine, with its outbox and its versions |
 //! | `operator` | The admin commands and `forget`, and their oracle |
 //! | `journal`, `context`, `reach` | What the application has seen, and what that permits |
 //! | `causes` | The oracles that every error has a cause, and that every call ends |
@@ -32,6 +33,7 @@ mod handles;
 mod journal;
 mod leases;
 mod logs;
+mod machines;
 mod map;
 mod minority;
 mod operator;
@@ -68,6 +70,7 @@ enum WorldKind {
     Streams,
     Calls,
     Logs,
+    Machines,
     Creation,
 }
 
@@ -90,6 +93,7 @@ pub static ALL: Worlds = Worlds::new(
         WorldKind::Streams,
         WorldKind::Calls,
         WorldKind::Logs,
+        WorldKind::Machines,
     ],
 );
 
@@ -133,6 +137,13 @@ pub static LOGS: Worlds = Worlds::new(
     "api-logs",
     "the worlds of `api` whose workers share the messages of a log",
     &[WorldKind::Logs],
+);
+
+/// The scenario `api-machines`.
+pub static MACHINES: Worlds = Worlds::new(
+    "api-machines",
+    "the worlds of `api` that replicate their own state machine",
+    &[WorldKind::Machines],
 );
 
 /// The scenario `api-creation`.
@@ -206,6 +217,9 @@ pub(crate) const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::ShutdownCountsNoAttempt
         | Mutant::SubscribedBeforeStart
         | Mutant::MoveSkipsDrain => Some("api-logs"),
+        Mutant::WaiterHoldsTurn
+        | Mutant::LeaderTaskOutlivesTerm
+        | Mutant::RestoreKeepsLaterEvents => Some("api-machines"),
         _ => None,
     }
 }
@@ -233,6 +247,7 @@ impl WorldKind {
             Self::Streams => traffic::actions_of(Subject::Stream),
             Self::Calls => traffic::actions_of(Subject::Functions),
             Self::Logs => logs::steps::actions(),
+            Self::Machines => machines::steps::actions(),
             Self::Creation => Vec::new(),
             Self::Guest => GuestCall::ALL
                 .iter()
@@ -251,6 +266,7 @@ impl WorldKind {
             Self::Streams => points.extend(streams::losses::COVERAGE),
             Self::Calls => points.extend(functions::model::COVERAGE),
             Self::Logs => points.extend(logs::model::COVERAGE),
+            Self::Machines => points.extend(machines::model::COVERAGE),
             Self::Creation => points.push(audit::OPERATOR_NEEDED),
             Self::Guest => points.extend([
                 guest::COMMAND_ACCEPTED,
@@ -298,6 +314,7 @@ impl Scenario for Worlds {
             &STREAMS,
             &CALLS,
             &LOGS,
+            &MACHINES,
             &CREATION,
         ]
         .into_iter()
@@ -328,7 +345,7 @@ impl Scenario for Worlds {
         match self.kinds {
             [WorldKind::Streams] => &excuses::OF_STREAMS,
             [WorldKind::Calls] => &[excuses::CALL_FAULT],
-            [WorldKind::Logs] => &[excuses::FAILOVER],
+            [WorldKind::Logs | WorldKind::Machines] => &[excuses::FAILOVER],
             [WorldKind::Creation] => &excuses::OF_CREATION,
             [_] => &excuses::OF_GROUPS,
             _ => &excuses::ALL,

@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use smalti::collections::{MapWriter, Version};
 use smalti::{Error, Network};
-use smalti_sim::{AppResult, timeout};
+use smalti_sim::{AppResult, sleep, timeout};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, spawn_local};
 
 use super::actions::{Argument, StepAction};
 use super::causes::ERROR_KINDS;
+use super::excuses::OPERATIONS;
 use super::functions::calls::FunctionHandles;
 use super::handles::AppHandle;
 use super::journal::{
@@ -22,6 +23,7 @@ use super::journal::{
 };
 use super::leases::calls::HeldLease;
 use super::logs::calls::{HeldBatch, LogHandles};
+use super::machines::calls::MachineHandles;
 use super::map::calls::MapValue;
 use super::map::model::MapState;
 use super::streams::calls::StreamHandles;
@@ -66,6 +68,7 @@ pub(super) struct AppProcess {
     pub(super) streams: StreamHandles,
     pub(super) functions: FunctionHandles,
     pub(super) logs: LogHandles,
+    pub(super) machines: MachineHandles,
     steps: RefCell<Vec<AbortHandle>>,
 }
 
@@ -73,8 +76,10 @@ pub(super) struct AppProcess {
 pub(super) async fn main(run: Rc<WorldRun>, node: usize, network: Network) -> AppResult {
     let process = Rc::new(AppProcess::new(run, node, network));
     process.start().await?;
-    if process.run.setup.subject == Subject::Log {
-        process.start_log();
+    match process.run.setup.subject {
+        Subject::Log => process.start_log(),
+        Subject::Machine => process.start_counter(),
+        _ => {}
     }
     let (sender, mut errands) = mpsc::unbounded_channel::<Errand>();
     let inbox = Inbox {
@@ -119,6 +124,7 @@ impl AppProcess {
             streams: StreamHandles::default(),
             functions: FunctionHandles::default(),
             logs: LogHandles::default(),
+            machines: MachineHandles::default(),
             steps: RefCell::default(),
         }
     }
@@ -139,6 +145,37 @@ impl AppProcess {
         }
     }
 
+    /// Awaits a call, and checks that a fault explains its error.
+    pub(super) async fn checked<T>(
+        &self,
+        call: impl Future<Output = Result<T, impl Into<Error>>>,
+    ) -> Option<T> {
+        let from = self.journal().stamp();
+        let result = call.await.map_err(Into::into);
+        let journal = &mut *self.journal();
+        let period = from.until(journal.stamp());
+        journal.coverage.reach(OPERATIONS);
+        // A shutdown ends the calls on the node that stops.
+        let has_stopped = journal.process(self.index).stopped <= period.until;
+        if let Some(error) = result.as_ref().err().filter(|_| !has_stopped) {
+            match journal.excuse_failover(period) {
+                Some(excuse) => journal.coverage.reach(excuse.name),
+                None => journal.fail(format!("a call fails without a cause: {error} ({period})")),
+            }
+        }
+        result.ok()
+    }
+
+    /// Repeats `open` until it succeeds, and checks that a fault explains each error.
+    pub(super) async fn open_until_done<T>(&self, open: impl AsyncFn() -> Result<T, Error>) -> T {
+        loop {
+            match self.checked(open()).await {
+                Some(handle) => return handle,
+                None => sleep(Duration::from_secs(1)).await,
+            }
+        }
+    }
+
     pub(super) async fn perform(self: Rc<Self>, step: WorldStep) {
         let argument = Argument(step.argument);
         // The journal has each error, and the oracles check its cause after the run.
@@ -151,6 +188,7 @@ impl AppProcess {
                 StepAction::Stream(call) => self.call_stream(call, argument).await,
                 StepAction::Function(call) => self.call_function(call, argument).await,
                 StepAction::Log(call) => self.call_log(call, argument).await,
+                StepAction::Machine(call) => self.call_machine(call, argument).await,
                 StepAction::Node(action) => unreachable!("the script performs {action:?}"),
             }
         };

@@ -43,9 +43,7 @@ pub(super) fn setup(subject: Subject, nodes: Option<usize>, dice: &mut Dice) -> 
 
 /// Returns all actions that a world with `subject` can have.
 pub(super) fn actions_of(subject: Subject) -> Vec<StepAction> {
-    let node = NodeAction::ALL.iter().copied();
-    let node = node.filter(|action| *action != NodeAction::RollBack);
-    let mut all = Vec::from_iter(node.map(StepAction::Node));
+    let mut all = Vec::from_iter(NodeAction::without_rollback());
     match subject {
         Subject::Stream => all.extend(StreamCall::ALL.iter().copied().map(StepAction::Stream)),
         _ => all.extend(FunctionCall::ALL.iter().copied().map(StepAction::Function)),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
+use smalti::groups::ConsensusConfig;
 use smalti_sim::faults::{Latency, LinkFaults};
 use smalti_sim::{NodeIndex, OperationId};
 
@@ -76,12 +77,19 @@ pub(super) enum Subject {
     Stream,
     Functions,
     Log,
+    /// An application's own state machine.
+    Machine,
 }
 
 impl Subject {
     /// Returns whether the world opens and ends the members of a group.
     pub(super) const fn is_group(self) -> bool {
-        !matches!(self, Self::Stream | Self::Functions | Self::Log)
+        matches!(self, Self::Map | Self::Leases | Self::Locks)
+    }
+
+    /// Returns whether each node is either a durable member or a client throughout the run.
+    pub(super) const fn has_fixed_members(self) -> bool {
+        matches!(self, Self::Log | Self::Machine)
     }
 }
 
@@ -113,6 +121,8 @@ pub(super) enum NodeSettings {
     FrequentSnapshots,
     /// A call that lacks a handle opens a client instead of a writer, if a client can make it.
     PrefersClient,
+    /// The earlier version of the state machine, until a step upgrades the node.
+    OldVersion,
 }
 
 /// The credentials that the group requires.
@@ -169,6 +179,16 @@ impl WorldStep {
 }
 
 impl NodeSettings {
+    pub(super) fn consensus_config(self) -> ConsensusConfig {
+        match self {
+            Self::SlowElections => {
+                ConsensusConfig::default().with_election_timeout(Duration::from_secs(3))
+            }
+            Self::FrequentSnapshots => ConsensusConfig::default().with_snapshot_interval(4),
+            _ => ConsensusConfig::default(),
+        }
+    }
+
     pub(super) const fn command_timeout(self) -> Duration {
         Duration::from_secs(match self {
             Self::ShortTimeouts => 5,
@@ -214,13 +234,13 @@ impl WorldSetup {
         self.guest.is_some() && node + 1 == self.nodes.len()
     }
 
-    /// Returns whether `node` is a client of the log, which has no disk.
-    pub(super) fn is_log_client(&self, node: usize) -> bool {
-        self.subject == Subject::Log && self.nodes[node] == NodeSettings::PrefersClient
+    /// Returns whether `node` is a client throughout the run, and therefore has no disk.
+    pub(super) fn is_diskless_client(&self, node: usize) -> bool {
+        self.subject.has_fixed_members() && self.nodes[node] == NodeSettings::PrefersClient
     }
 
     pub(super) fn has_data_dir(&self, node: usize) -> bool {
-        !self.is_diskless && !self.is_log_client(node)
+        !self.is_diskless && !self.is_diskless_client(node)
     }
 
     /// Returns a bound on the time of one round trip, including a sync at the peer.

@@ -159,42 +159,14 @@ impl AppProcess {
         let open = async || -> Result<TypedLog, Error> {
             let config = self.config(Declaration::Usual);
             let builder = Log::builder(&self.network, NAME).with_config(config);
-            Ok(if self.run.setup.is_log_client(self.node) {
+            Ok(if self.run.setup.is_diskless_client(self.node) {
                 TypedLog::Client(builder.client().await?)
             } else {
                 TypedLog::Member(builder.online_writer().await?)
             })
         };
-        let log = self.logs.log.get_or_init(async || {
-            loop {
-                match self.checked(open()).await {
-                    Some(log) => return log,
-                    None => sleep(Duration::from_secs(1)).await,
-                }
-            }
-        });
-        log.await
-    }
-
-    /// Awaits a call, and checks that a fault explains its error.
-    pub(super) async fn checked<T>(
-        &self,
-        call: impl Future<Output = Result<T, impl Into<Error>>>,
-    ) -> Option<T> {
-        let from = self.journal().stamp();
-        let result = call.await.map_err(Into::into);
-        let journal = &mut *self.journal();
-        let period = from.until(journal.stamp());
-        journal.coverage.reach(OPERATIONS);
-        // A shutdown ends the calls on the node that stops.
-        let has_stopped = journal.process(self.index).stopped <= period.until;
-        if let Some(error) = result.as_ref().err().filter(|_| !has_stopped) {
-            match journal.excuse_failover(period) {
-                Some(excuse) => journal.coverage.reach(excuse.name),
-                None => journal.fail(format!("a call fails without a cause: {error} ({period})")),
-            }
-        }
-        result.ok()
+        let log = &self.logs.log;
+        log.get_or_init(|| self.open_until_done(open)).await
     }
 
     pub(in crate::api) async fn call_log(self: &Rc<Self>, call: LogCall, argument: Argument) {

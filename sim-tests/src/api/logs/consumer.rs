@@ -10,7 +10,7 @@ impl AppProcess {
         let built = with_log!(self, |log| log.consumer().build());
         let mut consumer = self.checked(async { built }).await?;
         // On a member that has been online, `build` already fixes the start.
-        if self.run.setup.is_log_client(self.node) || argument.key() == 0 {
+        if self.run.setup.is_diskless_client(self.node) || argument.key() == 0 {
             self.checked(consumer.when().subscribed()).await?;
         }
         let job = Job::valid(None);

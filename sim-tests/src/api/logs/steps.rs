@@ -46,10 +46,8 @@ pub(in crate::api) fn setup(nodes: Option<usize>, dice: &mut Dice) -> WorldSetup
 
 /// Returns all actions that a world of logs can have.
 pub(in crate::api) fn actions() -> Vec<StepAction> {
-    let node = NodeAction::ALL.iter().copied();
-    let node = node.filter(|action| *action != NodeAction::RollBack);
     let calls = LogCall::ALL.iter().copied().map(StepAction::Log);
-    node.map(StepAction::Node).chain(calls).collect()
+    NodeAction::without_rollback().chain(calls).collect()
 }
 
 pub(in crate::api) fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {

@@ -123,10 +123,6 @@ impl Trial {
 }
 
 impl Script {
-    fn all_nodes(&self) -> Vec<usize> {
-        (0..self.run.setup.nodes.len()).collect()
-    }
-
     pub(in crate::api) async fn open_log(&self) {
         self.on_each(&self.all_nodes(), "join", async |process| {
             Ok(process.join(WORKERS).await.map(drop)?)

@@ -108,6 +108,27 @@ pub(super) const IN_WORLDS: &[WorldFile] = &[
         calls("Log", "log.", "read"),
         calls("Log<Gateway>", "client.", "stats"),
     ] },
+    WorldFile { file: "machines/calls.rs", calls: &[
+        calls("GroupBuilder", "builder.", "join client"),
+        calls("Group", "counter.", "query"),
+    ] },
+    WorldFile { file: "machines/orders.rs", calls: &[
+        calls("Group", "counter.", "execute"),
+        calls("GroupClient", "counter.", "execute"),
+    ] },
+    WorldFile { file: "machines/waits.rs", calls: &[
+        calls("Group", "counter.", "wait_for"),
+        calls("GroupClient", "client.", "wait_for query"),
+    ] },
+    WorldFile { file: "machines/leading.rs", calls: &[
+        calls("GroupAdmin", "member.", "while_leader"),
+        calls("Group", "group.", "execute_in_term"),
+    ] },
+    WorldFile { file: "machines/events.rs", calls: &[
+        calls("Admin", "admin().", "backup"),
+        calls("Admin", "admin.", "restore"),
+        calls("Backup", "Backup::", "open"),
+    ] },
 ];
 
 const KINDS: &str = "net-sim/integration/tests/collections/kinds.rs";
@@ -227,33 +248,11 @@ pub(super) const EXEMPT: &[Exemption] = &[
         test: "a_limit_on_deliveries_remains_until_it_is_unset",
         calls: &[calls("Log", "log.", "unset_max_deliveries")],
     },
-    // State machines, restores and discovery have no world.
+    // No world pipelines commands, sends a backup to a peer, or edits the catalog.
     Exemption {
         file: "net-sim/integration/tests/groups/forming.rs",
         test: "many_commands_are_executed_in_their_order",
         calls: &[calls("Group", "group.", "execute_many feed feed_many")],
-    },
-    Exemption {
-        file: "net-sim/integration/tests/groups/leadership.rs",
-        test: "the_command_of_a_deposed_leader_is_not_applied_in_a_later_term",
-        calls: &[calls("Group", "follower.", "execute execute_in_term query")],
-    },
-    Exemption {
-        file: "net-sim/integration/tests/groups/logs/clients/services.rs",
-        test: "a_client_queries_a_state_machine_only_if_the_members_serve_queries",
-        calls: &[
-            calls("GroupBuilder", "member.", "join"),
-            calls("GroupBuilder", "builder(OUTSIDER).", "client"),
-            calls("GroupClient", "client.", "execute query"),
-        ],
-    },
-    Exemption {
-        file: "net-real/tests/basic/services.rs",
-        test: "a_client_reads_its_writes_and_a_restored_backup",
-        calls: &[
-            calls("Admin", "admin().", "backup restore"),
-            calls("Backup", "Backup::", "open"),
-        ],
     },
     Exemption {
         file: "net-sim/integration/tests/groups/membership/tickets.rs",
