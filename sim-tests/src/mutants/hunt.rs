@@ -253,6 +253,10 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         | Mutant::CancelledDeliveryKept
         | Mutant::ShutdownCountsNoAttempt
         | Mutant::LogReleaseIgnored
+        | Mutant::CountReleaseIgnored
+        | Mutant::TransactionOmitsCondition
+        | Mutant::TransactionOmitsCount
+        | Mutant::TransactionSkipsRevalidation
         | Mutant::DeliveryOutlivesSession
         | Mutant::SuspectsDeliveredTogether
         | Mutant::RetryWithoutBackoff
