@@ -188,6 +188,9 @@ impl Journal {
             }
             ErrorKind::AlreadyExists => explained(self.has_rival(call)),
             ErrorKind::Incompatible if handle.is_some_and(is_mistyped) => Ok(None),
+            ErrorKind::Incompatible if self.has_awaited_release(call) => {
+                self.excuse_outage(call.period).map(Some).ok_or(())
+            }
             ErrorKind::LimitExceeded if call.method == Method::Write => {
                 let has_small_disk = self.setup.has_small_disks || self.setup.tiny_disk.is_some();
                 explained(has_small_disk && self.map.has_large_values)

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use smalti::collections::{Map, Transaction, Writer};
+use smalti::collections::{Map, Transaction, WriteError, Writer};
 use smalti::groups::CommandError;
 use smalti::{Error, ErrorKind};
 use smalti_sim::sleep;
@@ -62,12 +62,15 @@ impl TransactionBody {
 enum TransactionFailure {
     Aborted,
     Contended,
+    RulesTooOld,
 }
 
 impl TransactionFailure {
     fn of(error: &Error) -> Option<Self> {
-        match error.downcast_ref::<CommandError<()>>() {
-            Some(CommandError::Contended { .. }) => Some(Self::Contended),
+        let of_commit = error.downcast_ref::<WriteError<Map<u8, MapValue>>>();
+        match (error.downcast_ref::<CommandError<()>>(), of_commit) {
+            (Some(CommandError::Contended { .. }), _) => Some(Self::Contended),
+            (_, Some(WriteError::RulesTooOld(_))) => Some(Self::RulesTooOld),
             _ => (error.to_string() == ABORT_MESSAGE).then_some(Self::Aborted),
         }
     }
@@ -311,19 +314,31 @@ impl Journal {
         timeout + pause(self.setup.round_trip()) + (QUERIES_MAX + 2) * timeout
     }
 
-    /// Returns whether `call` is a transaction that has failed without effect because of its body,
-    /// or because of other writes after trying for the whole command timeout.
+    /// Returns the failure of a transaction that has had no effect. Unless its body has aborted it,
+    /// the transaction must have tried for the whole command timeout.
+    fn failure_of(&self, call: &CallRecord) -> Option<TransactionFailure> {
+        let failure = self.transaction_of(call)?.failure?;
+        let timeout = self.setup.nodes[self.process(call.process).node].command_timeout();
+        let has_tried = call.period.length() + self.propagation() >= timeout;
+        (call.is_refused() && (has_tried || failure == TransactionFailure::Aborted))
+            .then_some(failure)
+    }
+
+    /// Returns whether the body of a transaction, or a concurrent write, explains its failure.
     pub(in crate::api) fn explains_transaction_failure(&self, call: &CallRecord) -> bool {
-        let is_explained = match self.transaction_of(call).and_then(|it| it.failure) {
+        let has_rival = |method| self.effective_calls(method, call.period).next().is_some();
+        match self.failure_of(call) {
             Some(TransactionFailure::Aborted) => true,
             Some(TransactionFailure::Contended) => {
-                let settings = self.setup.nodes[self.process(call.process).node];
-                let has_rival = |method| self.effective_calls(method, call.period).next().is_some();
-                call.period.length() + self.propagation() >= settings.command_timeout()
-                    && [Method::Write, Method::Removal].into_iter().any(has_rival)
+                has_rival(Method::Write) || has_rival(Method::Removal)
             }
-            None => false,
-        };
-        is_explained && call.is_refused()
+            Some(TransactionFailure::RulesTooOld) | None => false,
+        }
+    }
+
+    /// Returns whether `call` is a transaction with a range whose group has not raised its release.
+    /// `transact` documents that this requires all durable voters, and not only a majority.
+    pub(in crate::api) fn has_awaited_release(&self, call: &CallRecord) -> bool {
+        self.setup.is_durable && self.failure_of(call) == Some(TransactionFailure::RulesTooOld)
     }
 }
