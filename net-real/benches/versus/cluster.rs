@@ -180,6 +180,7 @@ impl Cluster {
             System::Smalti | System::SmaltiClient => {
                 Target::Smalti(self.members[0].ready(START_TIMEOUT)?)
             }
+            System::SmaltiCli => Target::SmaltiCli(self.members[0].ready(START_TIMEOUT)?),
             System::Etcd => Target::Etcd(self.servers.clone()),
             System::Nats | System::NatsSync => Target::Nats(self.servers.clone()),
         })

@@ -1,4 +1,4 @@
-//! Compares Smalti's maps, locks, logs, calls and streams with etcd and NATS.
+//! Compares Smalti's maps, transactions, locks, logs, calls and streams with etcd and NATS.
 //!
 //! The systems take turns. Each turn starts a new cluster on loopback or on an emulated wide-area
 //! network, runs the phases of one service and deletes the cluster. Smalti's members and all
@@ -6,6 +6,7 @@
 //!
 //! `cargo bench -p smalti --bench versus [-- --help]`
 
+mod accounts;
 mod cluster;
 mod connection;
 mod consumer;
@@ -13,6 +14,7 @@ mod etcd;
 mod histogram;
 mod nats;
 mod node;
+mod operation;
 mod options;
 mod phases;
 mod process;

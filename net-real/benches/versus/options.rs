@@ -13,7 +13,7 @@ Compare Smalti with etcd and NATS
 
 Usage: cargo bench -p smalti --bench versus -- [OPTIONS]
 
-  --systems LIST     smalti, smalti-client, etcd, nats, nats-sync [default: all]
+  --systems LIST     smalti, smalti-client, smalti-cli, etcd, nats, nats-sync [default: all]
   --phases LIST      Phases or services from the list below [default: all without a *]
   --states LIST      Sizes of the map in MB [default: 100]
   --size MB          Size of the log in the growth phase [default: 5000]
@@ -27,9 +27,13 @@ Lists are separated by commas. The phases always run in the following order, and
 service selects its phases without a *.
 
   map        footprint, puts, reads, watches, overwrite*, restart*, join*, clients
+  transfers  transfers
   locks      locks
   log        consume, acknowledge, latency, append, failover*, growth*
   messaging  calls, streams
+
+The phase operations* measures each kind of read, transaction and wait through Smalti's leader, a
+client and the CLI. The system smalti-cli has only this phase, and requires `smalti` on the PATH.
 
 The phase wide-area* connects all processes through network namespaces with uplinks of 100 Mbit/s.
 It requires root, iproute2, and either netem or vde2.";

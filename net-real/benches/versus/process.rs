@@ -188,17 +188,17 @@ impl Process {
         Ok(self.counter("status", "VmHWM:")? * 1_024)
     }
 
-    /// Returns the user and system time of all threads.
+    /// Returns the user and system time of all threads, and of the children that have ended.
     pub(crate) fn cpu_time(&self) -> Result<Duration> {
         let stat = self.read("stat")?;
         // The name of the process, in parentheses, may contain spaces.
         let (_, fields) = stat.rsplit_once(')').ok_or("`stat` lacks a name")?;
-        let mut times = fields.split_whitespace().skip(11);
-        let (user, system) = times
-            .next()
-            .zip(times.next())
-            .ok_or("`stat` is too short")?;
-        Ok(CPU_TICK * (user.parse::<u32>()? + system.parse::<u32>()?))
+        let fields = Vec::from_iter(fields.split_whitespace());
+        let times = fields.get(11..15).ok_or("`stat` is too short")?;
+        times
+            .iter()
+            .map(|ticks| Ok(CPU_TICK * ticks.parse::<u32>()?))
+            .sum()
     }
 
     fn read(&self, file: &str) -> Result<String> {

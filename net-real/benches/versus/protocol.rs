@@ -24,6 +24,8 @@ const CLIENT_STRIDE: u64 = 1_009;
 pub(crate) enum Target {
     /// The address of a bootstrap peer.
     Smalti(String),
+    /// The address of the bootstrap peer that the CLI receives.
+    SmaltiCli(String),
     Etcd(Vec<SocketAddr>),
     Nats(Vec<SocketAddr>),
 }
@@ -79,16 +81,20 @@ impl Role {
             Self::Responder(server) => nats::messaging::respond(server).await,
             Self::Clients(target, service, count) => match target {
                 Target::Smalti(peer) => node::run_clients(service, &peer, count, commands).await,
+                Target::SmaltiCli(peer) => node::cli::run_client(peer, commands).await,
                 Target::Etcd(servers) => etcd::run_clients(&servers, count, commands).await,
                 Target::Nats(servers) => nats::run_clients(service, servers, count, commands).await,
             },
             Self::FollowerClient(target) => match target {
-                Target::Smalti(_) => Err("a client of Smalti selects its own gateway".into()),
+                Target::Smalti(_) | Target::SmaltiCli(_) => {
+                    Err("a client of Smalti selects its own gateway".into())
+                }
                 Target::Etcd(servers) => etcd::run_follower_client(&servers, commands).await,
                 Target::Nats(servers) => nats::run_follower_client(&servers, commands).await,
             },
             Self::Consumer(target, service) => match target {
                 Target::Smalti(peer) => node::run_consumer(service, &peer, commands).await,
+                Target::SmaltiCli(_) => Err("the CLI has no consumer".into()),
                 Target::Etcd(servers) => etcd::watch(&servers, commands).await,
                 Target::Nats(servers) => nats::run_consumer(service, servers, commands).await,
             },

@@ -61,6 +61,7 @@ impl fmt::Display for Value {
             Self::Total(count) => write!(f, "{count}"),
             Self::Median(f64::INFINITY) => f.write_str("timeout"),
             Self::Median(value @ 0.001..1.0) => write!(f, "{value:.3}"),
+            Self::Median(value @ 0.000_001..0.001) => write!(f, "{value:.5}"),
             Self::Median(value @ ..10.0) => write!(f, "{value:.2}"),
             Self::Median(value @ ..100.0) => write!(f, "{value:.1}"),
             Self::Median(value) => write!(f, "{value:.0}"),

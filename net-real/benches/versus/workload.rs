@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
+use crate::accounts::Transfer;
 use crate::histogram::Histogram;
+use crate::operation::Operation;
 use crate::values::{State, unix_nanos};
 
 /// The number of requests per batch in [`Mix::Overwrite`]. The other requests are single puts.
@@ -30,6 +32,14 @@ pub(crate) enum Request {
     Import(u64),
     /// Reads this key with the strongest consistency of the system. The key must exist.
     Get(u64),
+    /// Creates the account with this number.
+    OpenAccount(u64),
+    /// Reads both accounts, and writes them if neither has changed. A conflict repeats both steps.
+    Transfer(Transfer),
+    /// Reads all accounts at one version, and fails if their sum is wrong.
+    Audit,
+    /// Executes an operation. The number selects its keys.
+    Operation(Operation, u64),
     /// Acquires and releases a lock.
     Lock,
     /// Appends a message of `len` bytes to the log.
@@ -80,6 +90,10 @@ pub(crate) enum Mix {
     /// Batches that overwrite the state, with single puts between them.
     Overwrite(State),
     Gets(State),
+    NewAccounts,
+    Transfers,
+    Audits,
+    Operations(Operation),
     Locks,
     /// Appends of this number of bytes.
     Appends(usize),
@@ -103,6 +117,10 @@ impl Mix {
             Self::Batches => Request::Batch(number),
             Self::Imports => Request::Import(number),
             Self::Gets(state) => Request::Get(state.small_key(number)),
+            Self::NewAccounts => Request::OpenAccount(number),
+            Self::Transfers => Request::Transfer(Transfer::of(number)),
+            Self::Audits => Request::Audit,
+            Self::Operations(operation) => Request::Operation(operation, number),
             Self::Locks => Request::Lock,
             Self::Appends(len) => Request::Append { number, len },
             Self::DeduplicatedAppends => Request::AppendOnce(number),

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use super::grpc::Grpc;
 use super::protobuf::{field, get, integer, next};
-use super::{RANGE, leader};
+use super::{RANGE, accounts, leader};
 use crate::Result;
+use crate::accounts::{OPENING_BALANCE, Transfer};
 use crate::consumer::{self, Subscriber};
 use crate::protocol::{Commands, Report};
 use crate::values::{self, Stamp};
@@ -14,6 +15,8 @@ use crate::workload::{Client, Reply, Request};
 
 /// The TTL of a client's lease, which is long enough that the client never has to renew it.
 const LEASE_SECONDS: u64 = 24 * 3_600;
+const PUT: &str = "/etcdserverpb.KV/Put";
+const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Runs `count` clients, each with a dedicated connection to the leader.
 pub(crate) async fn run_clients(
@@ -43,6 +46,9 @@ enum Then {
     Reply,
     CheckValue,
     Unlock,
+    Commit(Transfer),
+    RetryConflict(Transfer),
+    Audit,
 }
 
 struct EtcdClient {
@@ -72,6 +78,10 @@ impl EtcdClient {
         let stream = self.grpc.start(path, message);
         self.pending.insert(stream, (id, then));
     }
+
+    fn start_transfer(&mut self, id: u64, transfer: Transfer) {
+        self.start(id, TXN, &accounts::read(transfer), Then::Commit(transfer));
+    }
 }
 
 impl Client for EtcdClient {
@@ -82,18 +92,28 @@ impl Client for EtcdClient {
         match request {
             Request::Put { key, number } => {
                 let message = put(key, values::small_value(number));
-                self.start(id, "/etcdserverpb.KV/Put", &message, Then::Reply);
+                self.start(id, PUT, &message, Then::Reply);
             }
             Request::Batch(index) | Request::Import(index) => {
                 // `success.request_put`
                 let operation = |(key, value)| field(2, &field(2, &put(key, value)));
                 let message = Vec::from_iter(values::batch(index).map(operation)).concat();
-                self.start(id, "/etcdserverpb.KV/Txn", &message, Then::Reply);
+                self.start(id, TXN, &message, Then::Reply);
             }
             // A range request is linearizable by default.
             Request::Get(key) => {
                 self.start(id, RANGE, &field(1, &key.to_be_bytes()), Then::CheckValue);
             }
+            Request::OpenAccount(account) => {
+                self.start(
+                    id,
+                    PUT,
+                    &accounts::put(account, OPENING_BALANCE),
+                    Then::Reply,
+                );
+            }
+            Request::Transfer(transfer) => self.start_transfer(id, transfer),
+            Request::Audit => self.start(id, RANGE, &all_keys(), Then::Audit),
             Request::Lock => {
                 let message = [field(1, b"versus"), integer(2, self.lease)].concat();
                 self.start(id, "/v3lockpb.Lock/Lock", &message, Then::Unlock);
@@ -113,6 +133,19 @@ impl Client for EtcdClient {
                 (Ok(_), Then::Reply) => Ok(()),
                 // `kvs`
                 (Ok(message), Then::CheckValue) => get(&message, 2).map(drop),
+                (Ok(message), Then::Audit) => accounts::audit(&message),
+                (Ok(message), Then::Commit(transfer)) => {
+                    let commit = accounts::commit(transfer, &message)?;
+                    self.start(id, TXN, &commit, Then::RetryConflict(transfer));
+                    continue;
+                }
+                (Ok(message), Then::RetryConflict(transfer)) => {
+                    if !accounts::has_committed(&message)? {
+                        self.start_transfer(id, transfer);
+                        continue;
+                    }
+                    Ok(())
+                }
                 (Ok(message), Then::Unlock) => {
                     let key = field(1, get(&message, 2)?.bytes);
                     self.start(id, "/v3lockpb.Lock/Unlock", &key, Then::Reply);
@@ -124,12 +157,17 @@ impl Client for EtcdClient {
     }
 }
 
+/// Returns the fields `key` and `range_end` of a range or a watch, which select all keys.
+fn all_keys() -> Vec<u8> {
+    [field(1, &[0]), field(2, &[0])].concat()
+}
+
 /// Watches all keys on the leader.
 pub(crate) async fn watch(servers: &[SocketAddr], commands: Commands) -> Result<()> {
     let leader = leader(servers).await;
     let mut grpc = Grpc::open(servers[leader]).await?;
-    // `create_request`, in which a zero byte as `key` and `range_end` selects all keys
-    let request = field(1, &[field(1, &[0]), field(2, &[0])].concat());
+    // `create_request`
+    let request = field(1, &all_keys());
     grpc.start_streaming("/etcdserverpb.Watch/Watch", &request);
     // `created`
     get(&grpc.next().await?.message?, 3)?;

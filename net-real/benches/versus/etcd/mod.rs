@@ -2,6 +2,7 @@
 //!
 //! The field numbers are those of `rpc.proto`, `kv.proto` and `v3lock.proto` in etcd's repository.
 
+mod accounts;
 mod client;
 mod grpc;
 mod protobuf;

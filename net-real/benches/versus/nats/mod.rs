@@ -128,7 +128,7 @@ pub(crate) async fn run_consumer(
 ) -> Result<()> {
     match service {
         Service::Map | Service::DistantMaps => kv::watch(&servers, commands).await,
-        Service::Locks => Err("locks have no consumer".into()),
+        Service::Transfers | Service::MapAndMachine | Service::Locks => service.without_consumer(),
         Service::Log => log::consume(servers, commands).await,
         Service::Messaging => messaging::consume(servers[0], commands).await,
     }

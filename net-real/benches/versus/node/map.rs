@@ -10,7 +10,7 @@ use crate::protocol::{Commands, Report};
 use crate::values::{self, Stamp};
 use crate::workload::Request;
 
-type Values = Map<u64, String>;
+pub(super) type Values = Map<u64, String>;
 
 impl Handle for Writer<Values> {
     async fn execute(&self, request: Request) -> Result<()> {

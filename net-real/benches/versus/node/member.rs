@@ -1,17 +1,20 @@
-//! A member of the Raft group of a durable map, log or set of leases.
+//! A member of the Raft group of a durable map, state machine, log or set of leases.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use smalti::collections::{CollectionConfig, Map};
+use smalti::collections::CollectionConfig;
+use smalti::discovery::PeerAddr;
 use smalti::groups::{GroupStatus, Storage};
 use smalti::leases::Leases;
 use smalti::logs::Log;
 
+use super::accounts::Accounts;
 use super::log::LogHandle;
-use super::map::TwoMaps;
+use super::map::{TwoMaps, Values};
+use super::operations::MemberHandles;
 use super::{IMPORTS, NAME, NodeClient, network};
 use crate::Result;
 use crate::protocol::{Commands, Report};
@@ -58,7 +61,7 @@ pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
     }
     let client = match config.service {
         Service::Map => {
-            let builder = Map::builder(&network, NAME).with_config(options);
+            let builder = Values::builder(&network, NAME).with_config(options);
             let map = builder.writer().await?;
             let watched = map.clone();
             tokio::spawn(report_status(move || watched.status()));
@@ -66,12 +69,30 @@ pub(crate) async fn run(config: Config, commands: Commands) -> Result<()> {
         }
         // The first member creates both groups, and therefore leads both.
         Service::DistantMaps => {
-            let builder = |name| Map::builder(&network, name).with_config(options.clone());
+            let builder = |name| Values::builder(&network, name).with_config(options.clone());
             let imports = builder(IMPORTS).online_writer().await?;
             let main = builder(NAME).writer().await?;
             let watched = main.clone();
             tokio::spawn(report_status(move || watched.status()));
             NodeClient::new(TwoMaps { main, imports })
+        }
+        Service::Transfers => {
+            let builder = Accounts::builder(&network, NAME).with_config(options);
+            let accounts = builder.writer().await?;
+            let watched = accounts.clone();
+            tokio::spawn(report_status(move || watched.status()));
+            NodeClient::new(accounts)
+        }
+        Service::MapAndMachine => {
+            let creator = config
+                .bootstrap
+                .as_deref()
+                .map(str::parse::<PeerAddr>)
+                .transpose()?;
+            let handles = MemberHandles::open(&network, options, creator.map(|it| it.id)).await?;
+            let watched = handles.group.clone();
+            tokio::spawn(report_status(move || watched.status()));
+            NodeClient::new(handles)
         }
         Service::Locks => {
             let locks = Leases::<String>::builder(&network, NAME)

@@ -1,23 +1,29 @@
 //! The Smalti nodes, which use the default settings.
 
+mod accounts;
+pub(crate) mod cli;
 mod log;
+mod machine;
 mod map;
 pub(crate) mod member;
 pub(crate) mod messaging;
+mod operations;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use smalti::collections::Map;
 use smalti::discovery::{self, PeerAddr};
 use smalti::leases::{Lease, Leases};
 use smalti::logs::Log;
 use smalti::streams::Start;
 use smalti::{Consumer, Network, NetworkBuilder, PeerId};
 
+use self::accounts::Accounts;
 use self::log::LogHandle;
+use self::map::Values;
+use self::operations::ClientHandles;
 use crate::Result;
 use crate::consumer::{self, Subscriber};
 use crate::protocol::{Commands, Report};
@@ -25,7 +31,7 @@ use crate::system::Service;
 use crate::values::{Order, Stamp};
 use crate::workload::{Client, Reply, Request};
 
-/// The name of the network, and of its map, log, leases or lock.
+/// The name of the network, and of its map, state machine, log, leases or lock.
 const NAME: &str = "versus";
 /// The name of the second map of [`Service::DistantMaps`].
 const IMPORTS: &str = "imports";
@@ -72,11 +78,13 @@ pub(crate) async fn run_clients(
 
 async fn connect(service: Service, network: &Network) -> Result<NodeClient> {
     Ok(match service {
-        Service::Map => NodeClient::new(Map::builder(network, NAME).client().await?),
+        Service::Map => NodeClient::new(Values::builder(network, NAME).client().await?),
         Service::DistantMaps => NodeClient::new(map::TwoMaps {
-            main: Map::builder(network, NAME).client().await?,
-            imports: Map::builder(network, IMPORTS).client().await?,
+            main: Values::builder(network, NAME).client().await?,
+            imports: Values::builder(network, IMPORTS).client().await?,
         }),
+        Service::Transfers => NodeClient::new(Accounts::builder(network, NAME).client().await?),
+        Service::MapAndMachine => NodeClient::new(ClientHandles::open(network).await?),
         Service::Locks => {
             let locks = Leases::<String>::builder(network, NAME).client();
             NodeClient::new(locks.await?)
@@ -98,7 +106,9 @@ pub(crate) async fn run_consumer(
     let network = diskless(Some(bootstrap)).await?;
     let consumer = match service {
         Service::Map | Service::DistantMaps => return map::watch(&network, commands).await,
-        Service::Locks => return Err("locks have no consumer".into()),
+        Service::Transfers | Service::MapAndMachine | Service::Locks => {
+            return service.without_consumer();
+        }
         Service::Log => {
             let builder = Log::<Order>::builder(&network, NAME).consumer();
             builder.start(Start::Oldest).build()?

@@ -3,6 +3,8 @@
 mod log;
 mod map;
 mod messaging;
+mod operations;
+mod transfers;
 mod turn;
 mod wide_area;
 
@@ -18,7 +20,7 @@ use crate::workload::Mix;
 /// All phases in the order in which they run. The footprint is first, because timed phases write
 /// a different amount of data to each system. The clients are last, because Smalti's members would
 /// spend the next phase detecting their failure.
-pub(crate) const PHASES: [Phase; 18] = [
+pub(crate) const PHASES: [Phase; 20] = [
     Phase::new("footprint", Service::Map, map::footprint),
     Phase::new("puts", Service::Map, map::puts),
     Phase::new("reads", Service::Map, map::reads),
@@ -31,6 +33,7 @@ pub(crate) const PHASES: [Phase; 18] = [
         .optional()
         .only(System::is_smalti),
     Phase::new("clients", Service::Map, map::clients).only(|it| it != System::Smalti),
+    Phase::new("transfers", Service::Transfers, transfers::run),
     Phase::new("locks", Service::Locks, locks),
     Phase::new("consume", Service::Log, log::consume),
     Phase::new("acknowledge", Service::Log, log::acknowledge),
@@ -45,6 +48,7 @@ pub(crate) const PHASES: [Phase; 18] = [
         .only(|it| it == System::Smalti),
     Phase::new("calls", Service::Messaging, messaging::calls),
     Phase::new("streams", Service::Messaging, messaging::streams),
+    Phase::new("operations", Service::MapAndMachine, operations::run).optional(),
     Phase::new("wide-area", Service::DistantMaps, wide_area::run).optional(),
 ];
 

@@ -6,6 +6,7 @@ use crate::Result;
 use crate::cluster::Cluster;
 use crate::consumer::{Received, between};
 use crate::node::member::Status;
+use crate::operation::Operation;
 use crate::options::Options;
 use crate::system::{Service, System};
 use crate::tables::{Cell, Label, Tables, Value};
@@ -166,6 +167,12 @@ impl<'a> Turn<'a> {
 
     pub(super) fn add(&mut self, title: &str, cells: &[Cell]) {
         self.tables.add(title, &self.labels, cells);
+    }
+
+    /// Adds a row to a table that has several operations for each system.
+    pub(super) fn add_operation(&mut self, title: &str, operation: Operation, cells: &[Cell]) {
+        let labels = [&[("Operation", operation.to_string())], &self.labels[..]].concat();
+        self.tables.add(title, &labels, cells);
     }
 
     pub(super) fn note(&mut self, text: &str) {
