@@ -71,7 +71,9 @@ pub(super) enum OldCommand {
 }
 
 /// The command type of one version.
-pub(super) trait VersionedCommand: Serialize + DeserializeOwned + Send + 'static {
+pub(super) trait VersionedCommand:
+    Serialize + DeserializeOwned + Send + Sync + 'static
+{
     const VERSION: u32;
 
     /// Converts a command that this version can express.

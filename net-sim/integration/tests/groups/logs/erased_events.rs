@@ -29,7 +29,7 @@ async fn restore(cluster: &LogCluster, bytes: &[u8]) -> Result<(), Error> {
 }
 
 fn read_all(group: &Group<Sequencer>) -> Result<Consumer<u64>, Error> {
-    group.outputs().start(Start::Oldest).build()
+    Ok(group.outputs().start(Start::Oldest).build()?)
 }
 
 /// Returns the next block with its offset.
