@@ -13,7 +13,7 @@ use super::{
     Direction, DiskMetrics, FunctionMetrics, FunctionRole, GroupMetrics, HistogramSnapshot,
     Metrics, MetricsSnapshot, StreamMetrics,
 };
-use crate::admin::StateMachineReport;
+use crate::groups::metrics::StateMachineReport;
 use crate::logs::{ConsumerStatus, LogStats};
 
 impl Metrics {

@@ -49,14 +49,15 @@ impl LedTerm {
 mod tests {
     use smalti_base::id::Digest;
     use smalti_consensus::driver::Role;
+    use smalti_consensus::entries::Conflict;
 
     use super::*;
 
     #[test]
-    fn a_leadership_ends_with_its_role_its_term_or_its_generation() {
-        let generation = |byte| Some(Generation(Digest::from_bytes([byte; 32])));
+    fn a_leadership_ends_with_its_role_its_term_its_generation_or_a_seal() {
+        let generation = |byte| Generation(Digest::from_bytes([byte; 32]));
         let leader = GroupStatus {
-            generation: generation(1),
+            generation: Some(generation(1)),
             role: Role::Leader,
             term: Term(4),
             ..GroupStatus::new()
@@ -69,12 +70,23 @@ mod tests {
             (Role::Leader, 4, 2),
         ] {
             let later = GroupStatus {
-                generation: generation(byte),
+                generation: Some(generation(byte)),
                 role,
                 term: Term(term),
                 ..leader.clone()
             };
             assert!(LedTerm::of(&later) != led, "{later:?}");
+        }
+        for (sealed, active, expected) in [(1, 2, None), (2, 1, led)] {
+            let conflict = Some(Conflict {
+                sealed: generation(sealed),
+                active: generation(active),
+            });
+            let later = GroupStatus {
+                conflict,
+                ..leader.clone()
+            };
+            assert!(LedTerm::of(&later) == expected, "{later:?}");
         }
     }
 }

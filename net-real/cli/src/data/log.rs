@@ -79,7 +79,7 @@ pub(super) fn open(
     gateway: &Gateway,
 ) -> Result<Log<Untyped, Gateway>, Failure> {
     match GroupContents::of(observer, gateway) {
-        GroupContents::Log(log) => Ok(log),
+        GroupContents::Log(log) => Ok(*log),
         other => Err(other.unexpected(name)),
     }
 }

@@ -123,15 +123,19 @@ fn warn_if_stale(gateway: &Gateway) {
 /// The client for the kind of group that a gateway serves.
 enum GroupContents {
     Collection(RawClient),
-    Log(Log<Untyped, Gateway>),
+    Log(Box<Log<Untyped, Gateway>>),
     StateMachine(RawMachineClient),
 }
 
 impl GroupContents {
     fn of(observer: &Observer, gateway: &Gateway) -> Self {
-        let collection = RawClient::new(gateway).map(Self::Collection);
-        let known = collection.or_else(|| raw::log(observer.network(), gateway).map(Self::Log));
-        known.unwrap_or_else(|| Self::StateMachine(RawMachineClient::new(gateway)))
+        if let Some(client) = RawClient::new(gateway) {
+            Self::Collection(client)
+        } else if let Some(log) = raw::log(observer.network(), gateway) {
+            Self::Log(Box::new(log))
+        } else {
+            Self::StateMachine(RawMachineClient::new(gateway))
+        }
     }
 
     /// Returns the failure of a command for another kind of group.
