@@ -231,6 +231,7 @@ classify! {
         Self::Command(error) => error.kind(),
         Self::OutOfBounds(_) | Self::ConditionFailed { .. } => FailedPrecondition,
         Self::IncompatibleKey(_) | Self::Undecodable(_) | Self::UnknownFields(_) => Incompatible,
+        Self::RulesTooOld(_) => Incompatible,
         Self::Unordered | Self::ResultsTooLong => InvalidInput,
     }
     /// A result of `false` also covers generations that were later discarded. The only

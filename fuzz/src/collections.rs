@@ -9,6 +9,7 @@ use smalti_base::id::Digest;
 use smalti_collections::command::{Condition, OnMismatch};
 use smalti_collections::{Collection, CollectionMachine, Command};
 use smalti_consensus::application::ApplyContext;
+use smalti_consensus::entries::RULES_RELEASE;
 use smalti_consensus::ids::{Index, Term};
 use smalti_consensus::storage::ChunkReader;
 use smalti_core::collections::{Cell, Map, Once, PriorityQueue, Set, Vec as List};
@@ -100,7 +101,8 @@ fn act<C: Collection>(script: &mut Script<'_>) {
                     operations: script.take(len),
                     ..Command::default()
                 };
-                let entry = ApplyContext::new(Index(index), Term(1));
+                let mut entry = ApplyContext::new(Index(index), Term(1));
+                entry.release = RULES_RELEASE;
                 let outcomes = [&mut one, &mut other].map(|machine| machine.apply(entry, &command));
                 assert_eq!(
                     outcomes[0], outcomes[1],

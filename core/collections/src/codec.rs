@@ -137,6 +137,13 @@ impl Encoder {
         }
     }
 
+    /// Records that the operation which is being encoded needs this release of the group's rules.
+    pub(super) fn require_release(&mut self, release: u16) {
+        if let Some(batch) = &mut self.batch {
+            batch.release = batch.release.max(Some(release));
+        }
+    }
+
     /// Encodes an operation that removes a value in order to return it.
     pub(super) fn pop(&mut self, variant: u32) -> Result<(), ElementEncodeError> {
         if let Some(batch) = &mut self.batch {
@@ -174,6 +181,8 @@ pub struct Decoder<'a> {
     pub(super) items: usize,
     /// The number of expected values so far.
     pub(super) conditions: usize,
+    /// The release of the group's rules, if the operations will be applied.
+    pub(super) release: Option<u16>,
     pub(super) bugs: Bugs,
 }
 

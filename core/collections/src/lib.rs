@@ -32,6 +32,8 @@
 //! | `history` | A bounded buffer of recent changes |
 //! | `export` | Contents and changes for readers that do not know the types |
 //! | `remote` | The reads of clients, and the checks of their commands |
+//! | `select` | Reads several keys and ranges of a map at one version |
+//! | `transaction` | The reads, the revalidation and the command of a transaction |
 //! | `watches` | Finds the watches that a change concerns |
 //! | `snapshot` | Converts contents to and from snapshot chunks |
 
@@ -51,8 +53,10 @@ mod machine;
 mod operations;
 pub mod remote;
 pub mod reply;
+pub mod select;
 pub mod sessions;
 mod snapshot;
+pub mod transaction;
 mod unknown_fields;
 pub mod value;
 mod watches;

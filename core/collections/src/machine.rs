@@ -165,6 +165,7 @@ impl CollectionMachine {
         }
         let mut from = Decoder {
             reference_keys: self.metadata.reference_keys.clone(),
+            release: Some(entry.release),
             bugs: self.bugs,
             ..Decoder::new(command.operations)
         };

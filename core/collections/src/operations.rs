@@ -30,6 +30,8 @@ pub(crate) struct BatchSummary {
     /// Whether the batch has an element that an older version may be unable to decode.
     pub(crate) requires_version: bool,
     pub(crate) has_pops: bool,
+    /// See [`Operations::needed_release`].
+    pub(crate) release: Option<u16>,
     /// Whether only the result says if an operation has had an effect.
     pub(crate) has_conditions: bool,
     /// The number of [items](crate::COMMAND_ITEMS_MAX).
@@ -153,6 +155,12 @@ impl Operations {
     /// Returns whether an operation removes a value in order to return it.
     pub const fn has_pops(&self) -> bool {
         self.summary.has_pops
+    }
+
+    /// Returns the release of the group's rules that an operation needs, if not all releases have
+    /// that operation.
+    pub const fn needed_release(&self) -> Option<u16> {
+        self.summary.release
     }
 
     /// Returns whether there is one operation, which cannot fail.

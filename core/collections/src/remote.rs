@@ -7,7 +7,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use smalti_base::value::DecodeError;
+use smalti_base::wire::WireVersion;
 use smalti_base::wire::bounded_list::{self, BoundedVec};
+use smalti_consensus::entries::ReleaseBlocker;
 use smalti_consensus::ids::Version;
 
 use crate::codec::{Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder};
@@ -15,10 +17,11 @@ use crate::contents::{self, ContentsKind};
 use crate::element::KeyType;
 use crate::keys::compare;
 use crate::leases::{ClaimId, LeaseOperation, LeaseTable, REVOKE, WAITING_CLAIMS_MAX};
+use crate::select::{SELECTORS_MAX, SelectedRow, Selector, select_rows, try_map_bounds};
 use crate::sessions::SessionId;
 use crate::value::{ValueType, encoding};
 use crate::{
-    AnyChange, AnyValue, COMMAND_ITEMS_MAX, ChangeKind, Command, Contents, FrozenContents,
+    AnyChange, AnyKey, AnyValue, COMMAND_ITEMS_MAX, ChangeKind, Command, Contents, FrozenContents,
     KeyRange, MapChange, QueueChange, Row, UndecodableValue, VecChange,
 };
 
@@ -57,6 +60,24 @@ pub enum CollectionQuery {
         SessionId,
         #[serde(deserialize_with = "bounded_list::vec::<_, _, WAITING_CLAIMS_MAX>")] Vec<ClaimId>,
     ),
+    /// Several keys and ranges of a map, at one version.
+    Select(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, SELECTORS_MAX>")]
+        Vec<Selector<Bytes>>,
+    ),
+    /// A member that prevents the group from using this release of the rules.
+    ReleaseBlocker(u16),
+}
+
+impl CollectionQuery {
+    /// Returns the first wire version whose gateways answer the query.
+    #[must_use]
+    pub const fn since(&self) -> WireVersion {
+        match self {
+            Self::Count(_) | Self::Key(_) | Self::Rows(_) | Self::Grants(..) => WireVersion::V17,
+            Self::Select(_) | Self::ReleaseBlocker(_) => WireVersion::V18,
+        }
+    }
 }
 
 /// A read of the first elements in a range.
@@ -108,6 +129,12 @@ pub enum CollectionReply {
         #[serde(deserialize_with = "bounded_list::vec::<_, _, WAITING_CLAIMS_MAX>")]
         Vec<(ClaimId, u64)>,
     ),
+    /// The next entries that the selectors have found.
+    Selected(
+        #[serde(deserialize_with = "bounded_list::vec::<_, _, PART_ROWS_MAX>")] Vec<SelectedRow>,
+    ),
+    /// The member that prevents a release, if the gateway knows one.
+    ReleaseBlocker(Option<ReleaseBlocker>),
 }
 
 fn decode_changes<'de, D>(from: D) -> Result<Vec<(Version, Vec<Row>)>, D::Error>
@@ -142,16 +169,41 @@ pub fn next_rows(
     changes: &mut impl Iterator<Item = AnyChange>,
     with_values: bool,
 ) -> CollectionReply {
-    let mut rows = Vec::new();
+    let rows = changes.map(|change| Row::of(&change, with_values));
+    CollectionReply::Rows(fill_part(rows, size_of_row))
+}
+
+/// Takes the rows for one part from the result of [`ElementTypes::select`].
+pub fn next_selected(rows: &mut impl Iterator<Item = SelectedRow>) -> CollectionReply {
+    CollectionReply::Selected(fill_part(rows, |it| size_of_row(&it.row)))
+}
+
+fn fill_part<T>(mut rows: impl Iterator<Item = T>, len_of: fn(&T) -> usize) -> Vec<T> {
+    let mut part = Vec::new();
     let mut size = 0;
     while size < PART_BYTES
-        && let Some(change) = changes.next()
+        && let Some(row) = rows.next()
     {
-        let row = Row::of(&change, with_values);
-        size += size_of_row(&row);
-        rows.push(row);
+        size += len_of(&row);
+        part.push(row);
     }
-    CollectionReply::Rows(rows)
+    part
+}
+
+/// Returns the rows of each of the `count` selectors of a query, or `None` if `parts` is not the
+/// result of such a query.
+#[must_use]
+pub fn rows_by_selector(parts: Vec<CollectionReply>, count: usize) -> Option<Vec<Vec<Row>>> {
+    let mut results = vec![Vec::new(); count];
+    for part in parts {
+        let CollectionReply::Selected(rows) = part else {
+            return None;
+        };
+        for SelectedRow { selector, row } in rows {
+            results.get_mut(selector as usize)?.push(row);
+        }
+    }
+    Some(results)
 }
 
 /// The element types of a collection, with which a node decodes what another one has sent.
@@ -218,7 +270,8 @@ impl ElementTypes {
         }
     }
 
-    /// Answers `query` from `contents`, unless the query must wait or its result has several parts.
+    /// Answers `query` from `contents`, unless the query must wait, concerns the members, or has a
+    /// result of several parts.
     ///
     /// # Errors
     /// Fails if a key of the query does not have the key type.
@@ -247,7 +300,29 @@ impl ElementTypes {
                 let grants = Vec::from_iter(claims.iter().filter_map(granted));
                 (!grants.is_empty()).then_some(CollectionReply::Grants(grants))
             }
+            CollectionQuery::Select(selectors) => {
+                let mut rows = self.select(contents, selectors)?;
+                let part = next_selected(&mut rows);
+                rows.next().is_none().then_some(part)
+            }
+            CollectionQuery::ReleaseBlocker(_) => None,
         })
+    }
+
+    /// Returns the rows that `selectors` find in `contents`.
+    ///
+    /// # Errors
+    /// Fails if the contents are not a map, or if a key does not have the key type.
+    pub fn select<'a>(
+        &self,
+        contents: &'a FrozenContents,
+        selectors: &[Selector<Bytes>],
+    ) -> Result<Box<dyn Iterator<Item = SelectedRow> + Send + 'a>, String> {
+        let map = contents.as_map().ok_or("the collection is not a map")?;
+        let selectors = selectors
+            .iter()
+            .map(|it| it.try_map(|key| self.decode_key(key)));
+        Ok(select_rows(map, selectors.collect::<Result<_, _>>()?))
     }
 
     /// Returns the local encoding of the first of `candidates` that is a key, or the reason why the
@@ -265,29 +340,22 @@ impl ElementTypes {
     /// # Errors
     /// Fails if a bound does not have the key type.
     pub fn keys(&self, range: &EncodedRange) -> Result<KeyRange, String> {
-        let (start, end) = range;
-        let key = |bytes: &Bytes| {
-            let key =
-                (self.key.decode)(bytes).and_then(|key| match key.element().is_encoded_as(bytes) {
-                    // The member's task compares the bounds of a watch with each written key.
-                    true if compare(&key, &key) != Some(Ordering::Equal) => {
-                        Err((self.key.error)(&"the key cannot be compared with itself"))
-                    }
-                    true => Ok(key),
-                    false => Err((self.key.error)(
-                        &"the key has another encoding on the member",
-                    )),
-                });
-            key.map_err(|error| format!("the collection has another key type: {error}"))
-        };
-        let bound = |bound: &Bound<Bytes>| {
-            Ok::<_, String>(match bound {
-                Bound::Included(bytes) => Bound::Included(key(bytes)?),
-                Bound::Excluded(bytes) => Bound::Excluded(key(bytes)?),
-                Bound::Unbounded => Bound::Unbounded,
-            })
-        };
-        Ok((bound(start)?, bound(end)?))
+        try_map_bounds(range, |key| self.decode_key(key))
+    }
+
+    fn decode_key(&self, bytes: &[u8]) -> Result<AnyKey, String> {
+        let key =
+            (self.key.decode)(bytes).and_then(|key| match key.element().is_encoded_as(bytes) {
+                // The member's task compares the bounds of a watch with each written key.
+                true if compare(&key, &key) != Some(Ordering::Equal) => {
+                    Err((self.key.error)(&"the key cannot be compared with itself"))
+                }
+                true => Ok(key),
+                false => Err((self.key.error)(
+                    &"the key has another encoding on the member",
+                )),
+            });
+        key.map_err(|error| format!("the collection has another key type: {error}"))
     }
 
     /// Decodes a row. It must not belong to leases.

@@ -3,15 +3,19 @@
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use smalti_base::mutant;
 use smalti_base::time::Duration;
 use smalti_base::value::EncodeError;
-use smalti_collections::remote::{CollectionQuery, CollectionReply};
-use smalti_collections::{Command, ElementEncodeError, OnUnknownFields, Operations, Outcome};
+use smalti_collections::remote::{CollectionQuery, CollectionReply, rows_by_selector};
+use smalti_collections::select::{SELECTORS_MAX, Selector};
+use smalti_collections::{Command, ElementEncodeError, OnUnknownFields, Operations, Outcome, Row};
+use smalti_consensus::entries::ReleaseBlocker;
 
 use super::config::CollectionConfig;
 use super::error::WriteError;
-use super::replica::ReplicaShared;
+use super::replica::{CollectionReplica, ReplicaShared};
+use super::view::ErasedView;
 use crate::collections::kinds::{Batch, Results};
 use crate::groups::{
     CommandError, Executed, GroupAccess, Queried, QueryError, ReadMode, decode_parts,
@@ -23,6 +27,11 @@ pub(crate) type CommitResult = Result<Executed<Results>, WriteError<()>>;
 
 /// The parts of the result of a query.
 pub(crate) type QueryReplies = Result<Queried<Vec<CollectionReply>>, QueryError>;
+
+/// Returns the error for a reply that belongs to another query.
+pub(super) fn malformed_result() -> QueryError {
+    QueryError::Invalid("the result is malformed".to_owned())
+}
 
 /// A node's use of a collection, either as a member or as a client. It counts as a handle.
 pub(crate) struct CollectionAccess {
@@ -58,7 +67,7 @@ impl CollectionAccess {
         mode: ReadMode,
         query: &CollectionQuery,
     ) -> BoxFuture<'static, QueryReplies> {
-        let answer = self.access.read(mode, query);
+        let answer = self.access.read_since(query.since(), mode, query);
         Box::pin(async move {
             let answer = answer.await?;
             Ok(Queried {
@@ -66,6 +75,48 @@ impl CollectionAccess {
                 result: decode_parts(answer)?,
             })
         })
+    }
+
+    /// Returns the rows of each selector at one version, with a linearizable read. Cancel safe.
+    pub(super) async fn select(
+        &self,
+        selectors: Vec<Selector<Bytes>>,
+    ) -> Result<Queried<Vec<Vec<Row>>>, QueryError> {
+        let count = selectors.len();
+        if count > SELECTORS_MAX {
+            return Err(QueryError::Invalid(format!(
+                "its {count} keys exceed the maximum of {SELECTORS_MAX}; split it, or read a range"
+            )));
+        }
+        let replies = self.query(ReadMode::Strong, &CollectionQuery::Select(selectors));
+        let Queried { version, result } = replies.await?;
+        let result = rows_by_selector(result, count).ok_or_else(malformed_result)?;
+        Ok(Queried { version, result })
+    }
+
+    /// Returns a member that prevents the group from using this release of the rules, according to
+    /// the local member or the gateway.
+    pub(super) async fn release_blocker(
+        &self,
+        release: u16,
+    ) -> Result<Option<ReleaseBlocker>, QueryError> {
+        let replies = self.query(ReadMode::Weak, &CollectionQuery::ReleaseBlocker(release));
+        match replies.await?.result[..] {
+            [CollectionReply::ReleaseBlocker(blocker)] => Ok(blocker),
+            _ => Err(malformed_result()),
+        }
+    }
+
+    pub(super) const fn has_replica(&self) -> bool {
+        self.replica.is_some()
+    }
+
+    /// See [`Reader::strong`](super::Reader::strong). This node must have a replica.
+    pub(super) async fn strong_view(&self) -> Result<ErasedView, QueryError> {
+        let queried = self.access.read_state(CollectionReplica::view).await?;
+        let mut view = queried.result.complete().map_err(QueryError::Undecodable)?;
+        view.version = queried.version;
+        Ok(view)
     }
 
     /// See [`Writer::commit`](super::Writer::commit). The simulator labels the write with `method`.
@@ -163,6 +214,9 @@ impl CollectionAccess {
                         .map(|it| it.snapshot.view().complete())
                         .transpose()?;
                     Err(WriteError::ConditionFailed { operation })
+                }
+                Outcome::Malformed if operations.needed_release().is_some() => {
+                    Err(WriteError::RulesTooOld(None))
                 }
                 Outcome::Malformed => break CommandError::Refused(()),
             };

@@ -11,10 +11,11 @@ use smalti_base::value;
 use smalti_collections::remote::{
     CollectionQuery, CollectionReply, ElementTypes, EncodedRange, RowQuery,
 };
+use smalti_collections::select::{Direction, Selector};
 use smalti_collections::{Collection, Key, Row, UndecodableValue, Value};
 use smalti_consensus::ids::Version;
 
-use super::access::CollectionAccess;
+use super::access::{CollectionAccess, malformed_result};
 use super::handle::Writer;
 use super::watch::Watch;
 use super::{Cell, KeyBounds, Map, MapChange, Once, PriorityQueue, Set};
@@ -86,6 +87,10 @@ pub(super) fn decode<T: Value>(element: Option<&Bytes>) -> Result<T, QueryError>
     decoded.map_err(|cause| QueryError::Undecodable(UndecodableValue::new(None, cause)))
 }
 
+fn decode_entry<K: Key, V: Value>(row: &Row) -> Result<(K, V), QueryError> {
+    Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?))
+}
+
 /// Returns a function that decodes the rows of a `C`.
 fn row_decoder<C: Collection>()
 -> impl Fn(Row) -> Result<C::Change, QueryError> + Send + Sync + use<C> {
@@ -121,7 +126,7 @@ impl CollectionAccess {
         let replies = self.query(ReadMode::Strong, &CollectionQuery::Count(keys));
         match replies.await?.result[..] {
             [CollectionReply::Count(count)] => Ok(count),
-            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
+            _ => Err(malformed_result()),
         }
     }
 
@@ -131,7 +136,7 @@ impl CollectionAccess {
         range: impl KeyBounds<K>,
         limit: usize,
     ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
-        let entry = |row: Row| Ok((decode(row.key.as_ref())?, decode(row.value.as_ref())?));
+        let entry = |row: Row| decode_entry(&row);
         self.rows(
             ReadMode::Strong,
             RowQuery::entries(encode_keys(range)?, limit),
@@ -273,6 +278,36 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
         self.access.value(key).await
     }
 
+    /// Returns the value of each of `keys` in their order, all at one version of the map.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if a value cannot be decoded.
+    /// [`QueryError::Invalid`] also results from more than 1,024 keys, and from a gateway that runs
+    /// Smalti 0.1.0.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(prices: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// let basket = prices.get_many(["bread".to_owned(), "milk".to_owned()]).await?;
+    /// println!("total: {}", basket.iter().flatten().sum::<u64>());
+    /// # Ok(()) }
+    /// ```
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Queried<Vec<Option<V>>>, QueryError> {
+        let mut selectors = Vec::new();
+        for key in keys {
+            selectors.push(Selector::Key(encode(&key)?));
+        }
+        let Queried { version, result } = self.access.select(selectors).await?;
+        let value = |rows: &Vec<Row>| rows.first().map(|it| decode(it.value.as_ref())).transpose();
+        let result = result.iter().map(value).collect::<Result<_, _>>()?;
+        Ok(Queried { version, result })
+    }
+
     /// Returns the first `limit` entries whose keys are in `range`, in ascending order, and the
     /// version of the map.
     ///
@@ -301,6 +336,48 @@ impl<K: Key, V: Value> Writer<Map<K, V>, Gateway> {
         limit: usize,
     ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
         self.access.entries(range, limit).await
+    }
+
+    /// Returns the last `limit` entries whose keys are in `range`, in descending order, and the
+    /// version of the map.
+    ///
+    /// To read the next page, exclude the last key of this one. Pages may have different versions.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`len`](Self::len), and if an element cannot be decoded.
+    /// [`QueryError::Invalid`] also results from a gateway that runs Smalti 0.1.0.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use smalti::collections::*;
+    /// # async fn example(builds: CollectionClient<Map<String, u64>>)
+    /// #     -> Result<(), smalti::Error> {
+    /// use std::ops::Bound::Excluded;
+    ///
+    /// let newest = builds.range_rev(Prefix("build/"), 20).await?.result;
+    /// if let Some((last, _)) = newest.last() {
+    ///     let (start, _) = Prefix("build/").into_key_bounds();
+    ///     let older = builds.range_rev((start, Excluded(last.clone())), 20).await?.result;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn range_rev(
+        &self,
+        range: impl KeyBounds<K>,
+        limit: usize,
+    ) -> Result<Queried<Vec<(K, V)>>, QueryError> {
+        let selector = Selector::Range {
+            keys: encode_keys(range)?,
+            limit: limit as u64,
+            direction: Direction::Descending,
+        };
+        let Queried { version, result } = self.access.select(vec![selector]).await?;
+        let result = result
+            .iter()
+            .flatten()
+            .map(decode_entry)
+            .collect::<Result<_, _>>()?;
+        Ok(Queried { version, result })
     }
 
     /// Like [`range`](Self::range), but the gateway sends only the keys.

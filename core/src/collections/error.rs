@@ -3,10 +3,13 @@
 use std::fmt;
 
 use smalti_base::error::{Error, ErrorKind};
+use smalti_base::text::DisplayText;
 use smalti_base::value::DecodeError;
+use smalti_collections::contents::COUNT_RELEASE;
 use smalti_collections::{
     ConditionError, OutOfBounds, RESULTS_LEN_MAX, UndecodableValue, UnknownFields,
 };
+use smalti_consensus::entries::ReleaseBlocker;
 
 use crate::collections::kinds::Batch;
 use crate::groups::CommandError;
@@ -63,6 +66,10 @@ pub enum WriteError<C> {
     /// A stored value matches its condition, but has data that the local type would drop, such as a
     /// field of a newer version. Nothing was changed.
     UnknownFields(UnknownFields),
+    /// A [transaction](super::Writer::transact) that reads a range and writes needs release 4 of
+    /// the group's rules, which the group cannot use yet. The string names the member that prevents
+    /// it, if one is known. Nothing was changed on any member.
+    RulesTooOld(Option<DisplayText>),
 }
 
 impl<C> WriteError<C> {
@@ -92,6 +99,10 @@ impl<C> WriteError<C> {
 }
 
 impl WriteError<()> {
+    pub(super) fn rules_too_old(blocker: Option<ReleaseBlocker>) -> Self {
+        Self::RulesTooOld(blocker.map(|it| it.to_string().into()))
+    }
+
     /// Converts a type-erased error into the error of the collection `C`.
     pub(super) fn typed<C>(self) -> WriteError<C> {
         match self {
@@ -100,6 +111,7 @@ impl WriteError<()> {
             Self::IncompatibleKey(error) => WriteError::IncompatibleKey(error),
             Self::Undecodable(error) => WriteError::Undecodable(error),
             Self::UnknownFields(error) => WriteError::UnknownFields(error),
+            Self::RulesTooOld(cause) => WriteError::RulesTooOld(cause),
             Self::Unordered => WriteError::Unordered,
             Self::ResultsTooLong => WriteError::ResultsTooLong,
             Self::ConditionFailed { operation } => WriteError::ConditionFailed { operation },
@@ -136,6 +148,20 @@ impl<C> fmt::Display for WriteError<C> {
             Self::IncompatibleKey(error) => incompatible_key(error).fmt(f),
             Self::Undecodable(error) => error.fmt(f),
             Self::UnknownFields(error) => error.fmt(f),
+            Self::RulesTooOld(cause) => {
+                write!(
+                    f,
+                    "the transaction was not applied: a write after reading a range needs rules \
+                     release {COUNT_RELEASE}, but "
+                )?;
+                match cause {
+                    Some(cause) => write!(f, "{cause}"),
+                    None => f.write_str(
+                        "the leader has not raised the group to it; check that all members are \
+                         upgraded and reachable",
+                    ),
+                }
+            }
             Self::Unordered => f.write_str(
                 "the keys or priorities cannot be ordered: their `Ord` implementation panics, or \
                  one does not equal itself; nothing was changed",

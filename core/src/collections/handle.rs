@@ -71,7 +71,7 @@ pub struct Reader<C: Collection> {
 /// guarantees. The exception is a write that must be submitted again, which a later write may
 /// overtake. This can happen if a condition expects a value whose bytes differ from the stored
 /// ones, to the first writes of a node whose key type has been renamed, and to an
-/// [`update`](Self::update) that is still being awaited.
+/// [`update`](Self::update) or a [transaction](Self::transact) that is still being awaited.
 ///
 /// Each write is one Raft log entry, so one write with many elements is much cheaper than many
 /// writes with one element. Use a [`Batch`] to combine different operations. Concurrent writes

@@ -56,6 +56,24 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         self.view().get(key).cloned()
     }
 
+    /// Returns a clone of the value of each of `keys` in their order, all from one snapshot of the
+    /// local replica. O(log n) per key.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(prices: smalti::collections::MapReader<String, u64>) {
+    /// let basket = prices.get_many(["bread".to_owned(), "milk".to_owned()]);
+    /// println!("total: {}", basket.iter().flatten().sum::<u64>());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn get_many(&self, keys: impl IntoIterator<Item = K>) -> Vec<Option<V>> {
+        let view = self.view();
+        keys.into_iter()
+            .map(|key| view.get(&key).cloned())
+            .collect()
+    }
+
     /// Returns an iterator over a snapshot of the entries, in ascending order of key.
     ///
     /// Entries are cloned lazily, and the iterator keeps the snapshot alive. Creating the iterator
@@ -83,6 +101,22 @@ impl<K: Key, V: Value> Reader<Map<K, V>> {
         range: R,
     ) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V, R> {
         OwnedRange::new(self.view().contents(), range)
+    }
+
+    /// Like [`range`](Self::range), but in descending order.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # fn example(builds: smalti::collections::MapReader<u64, String>) {
+    /// let newest: Vec<(u64, String)> = builds.range_rev(..).take(20).collect();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn range_rev<R: KeyBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl DoubleEndedIterator<Item = (K, V)> + use<K, V, R> {
+        self.range(range).rev()
     }
 
     /// Like [`range`](Self::range), but returns only the keys.
@@ -450,6 +484,8 @@ impl<K: Key, V: Value> Batch<Map<K, V>> {
     /// [`ConditionFailed`](crate::collections::WriteError::ConditionFailed). A condition sees the
     /// effects of earlier operations in the batch, so conditions usually come first. Values are
     /// compared as described for [`Value`]. O(log n).
+    ///
+    /// [`transact`](Writer::transact) derives the conditions from the reads, and retries conflicts.
     ///
     /// # Examples
     /// ```

@@ -31,6 +31,8 @@
 //! # Guarantees
 //! - **Linearizable writes.** Each write or [`Batch`] is applied atomically and at most once, in
 //!   the same order on all nodes. Writes require a majority of the voters.
+//! - **Strictly serializable transactions.** [`Writer::transact`] reads and writes several keys and
+//!   ranges of a map as if no other write ran at the same time.
 //! - **Local reads.** Reads use the local replica and may be stale, but they see this node's
 //!   completed writes, unless the node cannot decode a value. [`Reader::strong`] performs a
 //!   linearizable read.
@@ -55,6 +57,7 @@
 // | `service`, `gateway_watches` | A member's answers to the queries and watches of clients |
 // | `collection_kind` | Identifies the kind of a collection whose types are unknown |
 // | `update` | Combines the updates of one key |
+// | `transaction` | The transactions of a map |
 // | `lease_expiry` | Expires the sessions of leases |
 // | `roles` | Macros that generate the methods of all kinds |
 // | `map`, `set`, `vec`, `queue`, `cells` | The read and write methods of each kind |
@@ -85,6 +88,7 @@ mod roles;
 mod service;
 mod set;
 mod shared_snapshot;
+mod transaction;
 mod update;
 mod vec;
 mod view;
@@ -114,6 +118,7 @@ pub use smalti_collections::{
     UnknownFields, Value, VecChange,
 };
 pub use smalti_consensus::ids::Version;
+pub use transaction::Transaction;
 pub use vec::{VecClient, VecReader, VecWriter};
 pub use view::CollectionView;
 pub use watch::{Changed, Lagged, Watch};

@@ -23,8 +23,8 @@ use super::view::ErasedView;
 use super::watch::MemberWatch;
 use crate::Network;
 use crate::groups::{
-    Condition, Consistency, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus, Groups,
-    LocalReplica, NoOp, QueryError, Waiting,
+    Condition, ContentType, Group, GroupAccess, GroupBuilder, GroupStatus, Groups, LocalReplica,
+    NoOp, QueryError, Waiting,
 };
 use crate::runtime::BoxFuture;
 use crate::watch;
@@ -244,17 +244,7 @@ impl OpenCollection {
 
     /// See [`Reader::strong`](super::Reader::strong).
     pub(super) fn strong(&self) -> BoxFuture<'_, Result<ErasedView, QueryError>> {
-        Box::pin(self.linearizable_read())
-    }
-
-    async fn linearizable_read(&self) -> Result<ErasedView, QueryError> {
-        let queried = self
-            .group
-            .read_state(Consistency::Strong, CollectionReplica::view)
-            .await?;
-        let mut view = queried.result.complete().map_err(QueryError::Undecodable)?;
-        view.version = queried.version;
-        Ok(view)
+        Box::pin(self.access.strong_view())
     }
 
     /// See [`Reader::online`](super::Reader::online).
@@ -271,7 +261,7 @@ impl OpenCollection {
             }
             // The leader may have been deposed since this node came online. A linearizable read
             // confirms with a quorum that this node is up to date.
-            match self.linearizable_read().await {
+            match self.access.strong_view().await {
                 Ok(_) => return Ok(()),
                 Err(QueryError::Undecodable(value)) => {
                     return Err(Error::new(ErrorKind::Incompatible, value));

@@ -14,7 +14,7 @@ use smalti_collections::{Encode, Operations, Row};
 use smalti_consensus::ids::Version;
 
 use super::Batch;
-use super::access::CollectionAccess;
+use super::access::{CollectionAccess, malformed_result};
 use super::collection_kind::CollectionKind;
 use super::config::CollectionConfig;
 use super::error::WriteError;
@@ -66,7 +66,7 @@ impl RawClient {
             .pop()
         {
             Some(CollectionReply::Key(key)) => Ok(key),
-            _ => Err(QueryError::Invalid("the result is malformed".to_owned())),
+            _ => Err(malformed_result()),
         }
     }
 

@@ -8,7 +8,7 @@ use smalti_base::sync::IgnorePoison;
 use smalti_base::time::Duration;
 use smalti_base::value::{DecodeError, EncodeError};
 use smalti_base::wire;
-use smalti_collections::{CollectionMachine, Command, Outcome, Response};
+use smalti_collections::{CollectionMachine, Command, MapOperation, Outcome, Response};
 use smalti_consensus::application::{
     ApplyBudget, ApplyContext, FrozenState, OutputsBuilder, ReplicatedState, StateRefusal,
 };
@@ -16,6 +16,7 @@ use smalti_consensus::config::Config;
 use smalti_consensus::ids::Version;
 use smalti_consensus::storage::{ChunkReader, RestoreError};
 
+use super::collection_kind::CollectionKind;
 use super::deferred_drop::DeferredDrop;
 use super::error::incompatible_key;
 use super::shared_snapshot::{Readers, SharedSnapshot};
@@ -181,6 +182,15 @@ impl ReplicatedState for CollectionReplica {
 
     fn adds_data(&self) -> fn(&[u8]) -> bool {
         |bytes| Command::decode(bytes).is_none_or(|command| !command.adds_no_data)
+    }
+
+    fn needed_release(&self) -> fn(&[u8]) -> u16 {
+        // The numbers of the operations have other meanings in the other kinds.
+        if self.kind == CollectionKind::Map.identifier() {
+            MapOperation::needed_release
+        } else {
+            |_| 0
+        }
     }
 
     fn set_cache_limit(&mut self, bytes: u64) {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use smalti_base::{mutant, wire};
 use smalti_collections::remote::{
     CollectionQuery, CollectionReply, ElementTypes, RowQuery, first_elements, next_rows,
+    next_selected,
 };
 use smalti_consensus::application::VersionLimit;
 use smalti_consensus::clients::FRAGMENT_LEN;
@@ -93,27 +94,56 @@ impl CollectionService {
     }
 
     async fn answer(&self, query: CollectionQuery, read: &mut ReadContext<'_>) -> ServiceResult {
-        if let CollectionQuery::Rows(RowQuery {
-            keys,
-            limit,
-            with_values,
-        }) = query
-        {
-            read.turn().await;
-            let (contents, version) = self.shared()?.snapshot.current();
-            let mut changes = first_elements(&contents, self.types.keys(&keys)?, limit).peekable();
-            while changes.peek().is_some() {
-                read.send(|| next_rows(&mut changes, with_values)).await?;
+        match query {
+            CollectionQuery::Rows(RowQuery {
+                keys,
+                limit,
+                with_values,
+            }) => {
+                read.turn().await;
+                let (contents, version) = self.shared()?.snapshot.current();
+                let keys = self.types.keys(&keys)?;
+                let mut changes = first_elements(&contents, keys, limit).peekable();
+                while changes.peek().is_some() {
+                    read.send(|| next_rows(&mut changes, with_values)).await?;
+                }
+                Ok(version)
             }
-            return Ok(version);
+            CollectionQuery::Select(selectors) => {
+                read.turn().await;
+                let (contents, version) = self.shared()?.snapshot.current();
+                let mut rows = self.types.select(&contents, &selectors)?.peekable();
+                while rows.peek().is_some() {
+                    read.send(|| next_selected(&mut rows)).await?;
+                }
+                Ok(version)
+            }
+            CollectionQuery::ReleaseBlocker(release) => {
+                let blocker = read.inbox.release_blocker(release).await;
+                let blocker = blocker.map_err(|_| ServiceError::Unavailable)?;
+                read.send(|| CollectionReply::ReleaseBlocker(blocker))
+                    .await?;
+                Ok(None)
+            }
+            CollectionQuery::Count(_) | CollectionQuery::Key(_) | CollectionQuery::Grants(..) => {
+                self.wait_for_answer(&query, read).await
+            }
         }
+    }
+
+    /// Answers a query with a short result, as soon as it has one.
+    async fn wait_for_answer(
+        &self,
+        query: &CollectionQuery,
+        read: &mut ReadContext<'_>,
+    ) -> ServiceResult {
         loop {
             // The applied index of the status does not advance while a value is undecodable.
             let updated = Condition::counted(
                 self.shared()?.snapshot.published(),
                 &read.inbox.queue.status,
             );
-            if let Some((reply, version)) = self.short_answer(&query)? {
+            if let Some((reply, version)) = self.short_answer(query)? {
                 return read.send(|| reply).await.map(|()| version);
             }
             read.check_may_wait()?;

@@ -7,6 +7,7 @@ use smalti_base::wire;
 use smalti_collections::leases::WAITING_CLAIMS_MAX;
 use smalti_collections::log::{BATCH_MAX, ConsumerSettings, LogControl, LogRefusal, LogState};
 use smalti_collections::remote::{CollectionReply, ElementTypes, KEY_CANDIDATES_MAX};
+use smalti_collections::select::SELECTORS_MAX;
 use smalti_collections::{COMMAND_ITEMS_MAX, Collection, CollectionMachine, Command, Response};
 use smalti_consensus::application::{ApplyContext, Effects};
 use smalti_consensus::ids::{Index, Term};
@@ -99,8 +100,11 @@ pub const INNER_MESSAGES: [InnerMessage; 11] = [
     InnerMessage {
         name: "map-query",
         evaluate: query::<Map<String, u64>>,
-        // Empty candidates for a key.
-        floods: &[Flood::new(&[1], &[0], KEY_CANDIDATES_MAX)],
+        // Empty candidates for a key, and selectors of the empty string.
+        floods: &[
+            Flood::new(&[1], &[0], KEY_CANDIDATES_MAX),
+            Flood::new(&[4], &[0, 1, 0xa0], SELECTORS_MAX),
+        ],
         fixed_bytes: QUERY_BYTES,
     },
     InnerMessage {
@@ -169,8 +173,11 @@ pub const INNER_MESSAGES: [InnerMessage; 11] = [
     InnerMessage {
         name: "collection-reply",
         evaluate: decodes::<CollectionReply>,
-        // Empty rows.
-        floods: &[Flood::new(&[2], &[0; 4], 2_048)],
+        // Empty rows, without and with a selector.
+        floods: &[
+            Flood::new(&[2], &[0; 4], 2_048),
+            Flood::new(&[5], &[0; 5], 2_048),
+        ],
         fixed_bytes: WRITE_BYTES,
     },
     InnerMessage {

@@ -213,12 +213,19 @@ impl Application {
         batch.remove(3);
         batch.remove_many([4, 5]);
         batch.set_ttl(6, Some(TTL));
-        batch.insert(8, order(8));
+        batch.insert(8, order(7));
         batch.extend([(9, order(9))]);
         batch.insert_with_ttl(10, order(10), TTL);
         batch.insert_if_absent_with_ttl(11, order(11), TTL);
         map.commit(batch).await?;
         map.update(2, |old| Some(order(old?.amount * 10))).await?;
+        map.transact(async |tx| {
+            for (key, old) in tx.range(8..9, 2).await? {
+                tx.insert(key, order(old.amount + 1));
+            }
+            Ok(())
+        })
+        .await?;
         Ok(())
     }
 

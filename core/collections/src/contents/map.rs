@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use smalti_base::mutant;
 use smalti_base::time::Duration;
 
 use super::deadlines::Deadlines;
@@ -13,16 +14,23 @@ use crate::codec::{
     Decode, Decoder, ElementDecodeError, ElementEncodeError, Encode, Encoder, encoded, field,
     unknown_variant,
 };
-use crate::command::OperationFailure;
+use crate::command::{Command, OperationFailure};
 use crate::cost::CostMeter;
 use crate::element::{AnyKey, KeyType};
 use crate::history::ChangeCollector;
+use crate::select::{Direction, MapEntry, Selector};
 use crate::value::{AnyValue, ExpectedValue, ValueType};
 use crate::{KeyRange, MapChange, Reply};
 
 /// The maximum number of keys that expire at one log entry, so that many simultaneous deadlines
 /// neither delay commands nor overflow the history.
 const EXPIRED_MAX: usize = 4_096;
+
+/// The release of the rules that [`MapOperation::RequireCount`] needs.
+pub const COUNT_RELEASE: u16 = 4;
+
+/// The number of [`MapOperation::RequireCount`] in a command.
+const REQUIRE_COUNT: u32 = 12;
 
 /// The collector of changes.
 type MapChanges = ChangeCollector<AnyChange>;
@@ -121,6 +129,44 @@ impl Map {
         range: (Bound<Probe<'_>>, Bound<Probe<'_>>),
     ) -> Entries<'_, (&AnyKey, &AnyValue)> {
         Box::new(self.entries.range(range))
+    }
+
+    /// Returns the entries in `keys`, of which there are none if the range ends before it starts.
+    fn entries_in(&self, keys: KeyRange) -> impl DoubleEndedIterator<Item = (&AnyKey, &AnyValue)> {
+        let entries = is_ordered(&keys).then(|| self.entries.range::<_, AnyKey>(keys));
+        entries.into_iter().flatten()
+    }
+
+    /// Returns the entries that `selector` finds, in its order.
+    pub(crate) fn select(
+        &self,
+        selector: Selector<AnyKey>,
+    ) -> Box<dyn Iterator<Item = MapEntry> + Send + '_> {
+        let entry = |(key, value): (&AnyKey, &AnyValue)| MapEntry {
+            key: key.clone(),
+            value: value.clone(),
+        };
+        match selector {
+            Selector::Key(key) => Box::new(self.entries.get_key_value(&key).map(entry).into_iter()),
+            Selector::Range {
+                keys,
+                limit,
+                direction,
+            } => {
+                let entries = self.entries_in(keys);
+                let limit = limit.try_into().unwrap_or(usize::MAX);
+                match direction {
+                    Direction::Ascending => Box::new(entries.take(limit).map(entry)),
+                    Direction::Descending => Box::new(entries.rev().take(limit).map(entry)),
+                }
+            }
+        }
+    }
+
+    /// Returns the entries in `keys` that show whether their number is `count`.
+    fn counted(&self, keys: KeyRange, count: u64) -> impl Iterator<Item = (&AnyKey, &AnyValue)> {
+        let limit = count.saturating_add(1).try_into().unwrap_or(usize::MAX);
+        self.entries_in(keys).take(limit)
     }
 
     /// Converts the collection into an iterator over its entries.
@@ -252,6 +298,24 @@ pub enum MapOperation {
     InsertIfAbsent(AnyKey, AnyValue, Option<Duration>),
     /// Replaces or removes the TTL of a key that is present.
     SetTtl(AnyKey, Option<Duration>),
+    /// Aborts the whole command unless the range has exactly this number of keys.
+    RequireCount(KeyRange, u64),
+}
+
+impl MapOperation {
+    /// Returns the release of the rules that the first operation of an encoded command needs.
+    ///
+    /// Finding the later operations would require the leader to decode each command twice.
+    #[must_use]
+    pub fn needed_release(command: &[u8]) -> u16 {
+        let command = Command::decode(command);
+        let first = command.and_then(|it| Decoder::new(it.operations).next::<u32>().ok());
+        if first == Some(REQUIRE_COUNT) {
+            COUNT_RELEASE
+        } else {
+            0
+        }
+    }
 }
 
 impl Encode for MapOperation {
@@ -266,6 +330,7 @@ impl Encode for MapOperation {
                 | Self::Clear
                 | Self::Require { .. }
                 | Self::SetTtl(..)
+                | Self::RequireCount(..)
         ));
         match self {
             Self::Insert(key, value) => (0_u32, key, value).encode(to),
@@ -290,6 +355,11 @@ impl Encode for MapOperation {
                 (10_u32, key, expected.is_some(), &**new).encode(to)
             }
             Self::RemoveRange((start, end)) => (11_u32, start, end).encode(to),
+            Self::RequireCount((start, end), count) => {
+                to.count_condition(true);
+                to.require_release(COUNT_RELEASE);
+                (REQUIRE_COUNT, start, end, count).encode(to)
+            }
         }
     }
 }
@@ -299,6 +369,10 @@ impl Decode for MapOperation {
 
     fn decode(from: &mut Decoder<'_>, types: Self::Types) -> Result<Self, ElementDecodeError> {
         let (shape, (key, value)) = types;
+        // Safety: a member of an earlier release rejects the command at an operation that it does
+        // not know, so all members must, before they decode its keys.
+        let has_counts =
+            from.release.is_none_or(|it| it >= COUNT_RELEASE) || mutant!(CountReleaseIgnored);
         let operation = match from.next()? {
             0_u32 => Self::Insert(field(from, key)?, field(from, value)?),
             1 => Self::Extend(field(from, (key, value))?),
@@ -323,6 +397,9 @@ impl Decode for MapOperation {
                 Box::new((field(from, value)?, field(from, ())?)),
             ),
             11 => Self::RemoveRange((field(from, key)?, field(from, key)?)),
+            REQUIRE_COUNT if has_counts => {
+                Self::RequireCount((field(from, key)?, field(from, key)?), field(from, ())?)
+            }
             _ => return Err(unknown_variant()),
         };
         shape
@@ -355,10 +432,9 @@ impl ContentsKind for Map {
 
     fn charge_operation(&self, operation: &MapOperation, meter: &mut CostMeter<'_>) {
         match operation {
-            MapOperation::RemoveRange(keys) => {
-                if is_ordered(keys) {
-                    meter.charge_each(self.entries.range::<_, AnyKey>(keys.clone()));
-                }
+            MapOperation::RemoveRange(keys) => meter.charge_each(self.entries_in(keys.clone())),
+            MapOperation::RequireCount(keys, count) => {
+                meter.charge_each(self.counted(keys.clone(), *count));
             }
             MapOperation::Clear => meter.charge_elements(self.len()),
             MapOperation::Insert(..)
@@ -430,8 +506,7 @@ impl ContentsKind for Map {
                 encoded(&((before - self.len()) as u64))
             }
             MapOperation::RemoveRange(keys) => {
-                let entries = is_ordered(&keys).then(|| self.entries.range::<_, AnyKey>(keys));
-                let keys = entries.into_iter().flatten().map(|(key, _)| key.clone());
+                let keys = self.entries_in(keys).map(|(key, _)| key.clone());
                 let removal = MapOperation::RemoveMany(keys.collect());
                 return self.execute_operation(removal, caller, changes);
             }
@@ -445,6 +520,12 @@ impl ContentsKind for Map {
             }
             MapOperation::Require { key, expected } => {
                 if !caller.expects(expected.as_ref(), self.entries.get(&key)) {
+                    return Err(OperationFailure::ConditionFailed);
+                }
+                encoded(&())
+            }
+            MapOperation::RequireCount(keys, count) => {
+                if self.counted(keys, count).count() as u64 != count {
                     return Err(OperationFailure::ConditionFailed);
                 }
                 encoded(&())

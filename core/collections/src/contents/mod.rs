@@ -21,7 +21,7 @@ mod vec;
 pub use change::{AnyChange, AnyEntry, Inserted, MapChange, QueueChange, SetChange, VecChange};
 pub(crate) use kind::ContentsKind;
 pub use kind::{Contents, downcast_contents};
-pub use map::{Entries, Map, MapOperation};
+pub use map::{COUNT_RELEASE, Entries, Map, MapOperation};
 pub use probe::{Probe, comparator, is_ordered};
 pub use queue::{PRIORITY_KEY_TYPE, PriorityQueue, QueueOperation};
 pub use vec::{Vec, VecOperation};

@@ -48,7 +48,7 @@ pub const INITIAL_RELEASE: u16 = 3;
 pub(crate) const RETAINING_SEAL_RELEASE: u16 = 4;
 
 /// A member that prevents its group from using a later release of the rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseBlocker {
     /// The member does not support the release.
     TooOld(PeerId),

@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smalti_base::wire;
+use smalti_base::wire::{self, WireVersion};
+use smalti_consensus::application::ReplicatedState;
 
 use super::handle::{Gateway, GatewayHold, WatchSlot};
 use crate::groups::member::inbox::MemberInbox;
+use crate::groups::member::query;
 use crate::groups::member::service::ReadOutput;
 use crate::groups::{
-    ClientService, CommandSender, Group, Groups, QueryError, ReadAnswer, ReadContext, ReadMode,
-    ServiceError,
+    ClientService, CommandSender, Consistency, Group, Groups, Queried, QueryError, ReadAnswer,
+    ReadContext, ReadMode, ServiceError,
 };
 use crate::runtime::BoxFuture;
 
@@ -68,9 +70,33 @@ impl GroupAccess {
         }
     }
 
+    /// Calls `read` with the state of a member, as a linearizable read. Cancel safe.
+    pub(crate) async fn read_state<S: ReplicatedState, R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> R + Send + 'static,
+    ) -> Result<Queried<R>, QueryError> {
+        let ReadPath::Member(inbox, _) = &self.reads else {
+            unreachable!("a client has no state");
+        };
+        let timeout = self.commands.command_timeout;
+        inbox
+            .query(Consistency::Strong, timeout, query::erase(read))
+            .await
+    }
+
     /// Runs a query of the group's [`ClientService`]. Cancel safe.
     pub(crate) fn read(
         &self,
+        mode: ReadMode,
+        query: &impl Serialize,
+    ) -> BoxFuture<'static, Result<ReadAnswer, QueryError>> {
+        self.read_since(WireVersion::V17, mode, query)
+    }
+
+    /// Like [`read`](Self::read), for a query that gateways serve since the wire version `since`.
+    pub(crate) fn read_since(
+        &self,
+        since: WireVersion,
         mode: ReadMode,
         query: &impl Serialize,
     ) -> BoxFuture<'static, Result<ReadAnswer, QueryError>> {
@@ -79,6 +105,9 @@ impl GroupAccess {
         Box::pin(async move {
             let (inbox, service) = match &access.reads {
                 ReadPath::Member(inbox, service) => (inbox, service),
+                ReadPath::Client(gateway) if since > WireVersion::V17 => {
+                    return gateway.read_since(since, mode, query.into()).await;
+                }
                 ReadPath::Client(gateway) => return gateway.read(mode, query.into()).await,
             };
 

@@ -12,6 +12,7 @@ use smalti_consensus::bonds::BondRefusal;
 use smalti_consensus::clients::{ClientId, ClientMessage, GatewayMessage};
 use smalti_consensus::creation::GroupOutput;
 use smalti_consensus::driver::{Input, LeaveRefusal, WriteId};
+use smalti_consensus::entries::ReleaseBlocker;
 use smalti_consensus::storage::StorageError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tracing::Instrument;
@@ -147,6 +148,24 @@ impl MemberInbox {
         let query: Query = Box::new(move |state| drop(reply.send(state.map(drop))));
         self.query(Consistency::Strong, timeout, ErasedQuery { query, answer })
             .await
+    }
+
+    /// Returns a member that prevents the group from using this release of the rules.
+    pub(crate) async fn release_blocker(
+        &self,
+        release: u16,
+    ) -> Result<Option<ReleaseBlocker>, QueryError> {
+        let (reply, answer) = oneshot::channel();
+        let query: Query = Box::new(move |state| {
+            // The caller may have dropped its future.
+            drop(reply.send(state.map(|it| it.machine.release_blocker(release))));
+        });
+        self.query(
+            Consistency::Weak,
+            Duration::ZERO,
+            ErasedQuery { query, answer },
+        )
+        .await
     }
 }
 

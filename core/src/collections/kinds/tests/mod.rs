@@ -11,6 +11,7 @@ mod operations;
 mod queue;
 mod replies;
 mod set;
+mod transactions;
 mod ttl;
 mod vec;
 mod versions;

@@ -7,6 +7,7 @@ pub(super) mod gateways;
 pub(super) mod message_types;
 #[cfg(feature = "long")]
 mod services;
+mod transactions;
 pub(super) mod unknown_fields;
 pub(super) mod updates;
 pub(super) mod watches;
