@@ -61,6 +61,8 @@ struct Seed {
     expiry: SeedExpiry,
     /// Whether a dial has failed, or was repeated because it has produced no link.
     has_failed: bool,
+    /// Whether the seed was dialled or found present, instead of waiting for a free dial.
+    has_had_turn: bool,
     /// The version that the peer's entry had when this node last lost the peer as a neighbour. Only
     /// a newer entry indicates that the peer is alive.
     lost: Option<EntryVersion>,
@@ -150,6 +152,7 @@ impl Seeds {
                     retry_at: now,
                     backoff: BACKOFF_MIN,
                     has_failed: false,
+                    has_had_turn: false,
                     expiry,
                     lost: None,
                 });
@@ -185,6 +188,11 @@ impl Seeds {
             .iter()
             .filter(|it| it.expiry == SeedExpiry::Never);
         bootstrap.all(|seed| seed.has_failed)
+    }
+
+    /// Returns whether a seed still waits for its first dial.
+    pub(super) fn has_untried(&self) -> bool {
+        self.seeds.iter().any(|seed| !seed.has_had_turn)
     }
 
     /// Records that the dial of `peer` has failed.
@@ -286,11 +294,11 @@ impl Seeds {
             // responded there is being dialled by id. That peer may have been removed permanently,
             // and another peer may now use the address.
             let counts_dials = seed.identified.is_none();
-            if is_linked(seed.peer(), counts_dials)
-                || is_present
-                || due.len() == CONCURRENT_DIALS_MAX
-            {
-                let wait = if due.len() == CONCURRENT_DIALS_MAX {
+            let is_reached = is_linked(seed.peer(), counts_dials) || is_present;
+            let must_wait = due.len() == CONCURRENT_DIALS_MAX;
+            seed.has_had_turn |= is_reached || !must_wait;
+            if is_reached || must_wait {
+                let wait = if must_wait {
                     BACKOFF_MIN
                 } else {
                     CHECK_INTERVAL

@@ -261,13 +261,14 @@ impl Views {
         self.seeds.has_bootstrap_failed()
     }
 
-    /// Returns whether a peer has yet to answer a dial or a request to join.
+    /// Returns whether a seed has yet to be dialled, or to answer the request to join.
     pub(in super::super) fn is_joining(&self) -> bool {
-        self.links.values().any(|link| match link.state {
+        let is_pending = |link: &OverlayLink| match link.state {
             OverlayLinkState::Dialing { priority, .. } => priority == Priority::Join,
             OverlayLinkState::Handshaking { requested, .. } => requested == Some(Priority::Join),
             OverlayLinkState::Active => false,
-        })
+        };
+        self.seeds.has_untried() || self.links.values().any(is_pending)
     }
 
     pub(in super::super) fn connect_failed(&mut self, ctx: &mut Context<'_>, peer: &PeerId) {

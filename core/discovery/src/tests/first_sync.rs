@@ -14,43 +14,45 @@ fn sync_state(network: &TestNetwork, index: usize) -> SyncState {
     node.machine.catalog().sync_state()
 }
 
-/// Starts two nodes together, one of which has both the other and an old node as bootstrap peers.
-fn assert_synced_catalog_lists_old_nodes(config: Config) {
-    let mut network = TestNetwork::new(1, OLD + 2);
+/// Starts a node whose bootstrap peers are `newcomers` nodes that start with it, and an old node.
+fn assert_lists_old_nodes(newcomers: usize, config: Config) {
+    let last = OLD + newcomers;
+    let mut network = TestNetwork::new(1, last + 1);
     for index in 0..OLD {
         network.start(index, Some(0));
     }
     network.run(Duration::from_secs(11));
-    network.start(OLD, None);
-    let bootstrap = vec![network.address(OLD).into(), network.address(0).into()];
-    network.start_with(
-        OLD + 1,
-        Config {
-            bootstrap,
-            ..config
-        },
-        network.wall(),
-    );
+    (OLD..last).for_each(|index| network.start(index, None));
+    let bootstrap = (OLD..last).chain([0]);
+    let config = Config {
+        bootstrap: Vec::from_iter(bootstrap.map(|index| network.address(index).into())),
+        ..config
+    };
+    network.start_with(last, config, network.wall());
 
-    let deadline = network.now + Duration::from_secs(1);
-    while sync_state(&network, OLD + 1) != SyncState::Synced {
+    let deadline = network.now + Duration::from_secs(2);
+    while sync_state(&network, last) != SyncState::Synced {
         assert!(network.now < deadline, "the first sync is late");
         network.run(Duration::from_millis(1));
     }
-    let catalog = network.nodes[&network.ids[OLD + 1]].machine.catalog();
+    let catalog = network.nodes[&network.ids[last]].machine.catalog();
     assert!(
-        network.ids.iter().all(|id| catalog.get(id).is_some()),
+        network.ids[..OLD]
+            .iter()
+            .all(|id| catalog.get(id).is_some()),
         "a synced catalog lists the older nodes"
     );
 }
 
 #[test]
 fn a_sync_with_a_newcomer_waits_for_the_sync_with_an_older_node() {
-    assert_synced_catalog_lists_old_nodes(Config::default());
+    assert_lists_old_nodes(1, Config::default());
+    // The old node is not among the first concurrent dials.
+    assert_lists_old_nodes(4, Config::default());
     assert_noticed(
         &[(
             Mutant::NewcomerTrusted,
-            assert_synced_catalog_lists_old_nodes,
+            |config| assert_lists_old_nodes(1, config),
             "a synced catalog lists the older nodes",
         )],
         |mutant| Config {
