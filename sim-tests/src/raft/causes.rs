@@ -1,5 +1,8 @@
 //! Checks that each failed request has a cause in the schedule that explains its error.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use smalti_consensus::config::{LeadershipPreference, Storage};
 use smalti_consensus::driver::{CallId, Outcome, ReadError, Rejection, Role};
 use smalti_consensus::entries::GenerationPhase;
@@ -7,7 +10,7 @@ use smalti_consensus::ids::{Member, Term};
 use smalti_consensus::testing::Majorities;
 use smalti_core::internal::InternalSettings;
 use smalti_sim::NodeIndex;
-use smalti_sim::faults::LinkFaults;
+use smalti_sim::faults::{Fault, LinkFaults};
 use smalti_sim::time::SimTime;
 
 use super::cluster::{POLL_INTERVAL, RaftCluster, RaftContext};
@@ -15,6 +18,10 @@ use super::{excuses, peers};
 
 /// The number of election timeouts for which a cause explains failures after it has ended.
 const ELECTIONS: u32 = 2;
+
+/// The number of consecutive messages and of syncs that a handover and a retried read can take.
+const HANDOVER_MESSAGES: u32 = 12;
+const HANDOVER_SYNCS: u32 = 6;
 
 /// Returns the greatest factor by which the elections up to `term` can extend the timeouts, if they
 /// can. The first term needs no election, and the next two elections cause no backoff.
@@ -33,6 +40,12 @@ pub(super) struct FailureCauses {
     fault_at: SimTime,
     /// The latest time at which the election backoff may have left the group without a leader.
     backoff_at: Option<SimTime>,
+    /// The nodes that are starting for the first time, leaving or restarting gracefully.
+    off_duty: BTreeSet<NodeIndex>,
+    /// The latest time at which each node was off duty.
+    off_duty_at: BTreeMap<NodeIndex, SimTime>,
+    /// The highest latency that a link has had.
+    latency_max: Duration,
     /// The number of starts of all nodes.
     starts: u32,
     /// Whether an operator has requested a recovery.
@@ -45,9 +58,16 @@ impl FailureCauses {
         self.fault_at = self.fault_at.max(at);
     }
 
-    pub(super) fn record_start(&mut self, now: SimTime) {
+    pub(super) fn record_start(&mut self, node: NodeIndex, boot_number: u32) {
         self.starts += 1;
-        self.record_fault(now);
+        if boot_number == 0 {
+            self.off_duty.insert(node);
+        }
+    }
+
+    /// Records that a node was asked to leave or to shut down.
+    pub(super) fn record_stop(&mut self, node: NodeIndex) {
+        self.off_duty.insert(node);
     }
 }
 
@@ -56,10 +76,11 @@ impl RaftCluster {
     pub(super) fn observe_causes(&mut self, ctx: &mut RaftContext) {
         // A retransmission can block its stream long after the loss has ended.
         self.causes.record_fault(self.network.retransmitted_until);
-        let mut nodes = (0..ctx.nodes_count()).map(NodeIndex);
+        self.observe_duty(ctx);
+        let nodes = (0..ctx.nodes_count()).map(NodeIndex);
+        let mut nodes = nodes.filter(|node| !self.node(*node).has_left());
         let is_faulty = nodes.any(|node| {
-            !self.node(node).has_left()
-                && (self.is_impaired(node, ctx) || !self.has_open_majority(node, ctx))
+            self.is_impaired(node, ctx) || (self.is_on_duty(node) && !self.can_serve(node, ctx))
         });
         if is_faulty {
             self.causes.record_fault(ctx.now());
@@ -67,6 +88,36 @@ impl RaftCluster {
             // The next observation may follow the election.
             self.causes.backoff_at = Some(ctx.now() + POLL_INTERVAL);
         }
+    }
+
+    /// Records an injected fault, unless it only restarts a process that has stopped gracefully.
+    pub(super) fn observe_fault(&mut self, fault: &Fault, now: SimTime) {
+        match fault {
+            Fault::Restart(node) if !self.is_on_duty(*node) => return,
+            Fault::Crash(node) if self.stopping.contains(node) && self.node(*node).is_stopped() => {
+                return;
+            }
+            Fault::Crash(node) => drop(self.causes.off_duty.remove(node)),
+            _ => {}
+        }
+        self.causes.record_fault(now);
+    }
+
+    /// Returns the nodes to duty that have joined the group, or have refused to leave it.
+    fn observe_duty(&mut self, ctx: &mut RaftContext) {
+        let latency = ctx.faults().links(NodeIndex(0), NodeIndex(1)).latency.max;
+        self.causes.latency_max = self.causes.latency_max.max(latency);
+        for node in self.causes.off_duty.clone() {
+            self.causes.off_duty_at.insert(node, ctx.now());
+            let is_staying = !self.stopping.contains(&node) && !self.is_departing(node);
+            if self.node(node).has_left() || (is_staying && self.can_serve(node, ctx)) {
+                self.causes.off_duty.remove(&node);
+            }
+        }
+    }
+
+    fn is_on_duty(&self, node: NodeIndex) -> bool {
+        !self.causes.off_duty.contains(&node)
     }
 
     /// Returns whether no node leads, and the election backoff since the last disturbance can
@@ -80,9 +131,28 @@ impl RaftCluster {
             && factor.is_some_and(|factor| ctx.now() <= until(factor))
     }
 
-    /// Returns the latest time of a fault or of an operator's action.
+    /// Returns the latest time of a fault. Maintenance counts only if the links and the disks are
+    /// too slow to complete a handover within the timeouts.
     fn disturbed_at(&self) -> SimTime {
-        self.causes.fault_at.max(self.clients.administered_at)
+        let fault_at = self.causes.fault_at.max(self.clients.forced_at);
+        let maintained_at = self
+            .causes
+            .off_duty_at
+            .values()
+            .copied()
+            .fold(self.clients.transferred_at, SimTime::max);
+        let handover =
+            self.causes.latency_max * HANDOVER_MESSAGES + self.setup.disk.1 * HANDOVER_SYNCS;
+        if handover
+            < self
+                .config()
+                .query_timeout
+                .min(self.config().election_timeout)
+        {
+            fault_at
+        } else {
+            fault_at.max(maintained_at)
+        }
     }
 
     /// Checks that the outcome of a write is a success, or has a cause.
@@ -108,15 +178,15 @@ impl RaftCluster {
                 let is_rolled_back = me.is_some_and(|me| self.harness.ledger.was_rolled_back(&me));
                 let is_withdrawn = call.is_cancelled || self.config().min_voters > 1;
                 (self.may_switch_generation() || is_rolled_back || is_withdrawn)
-                    && self.was_disturbed(call.called, ctx)
+                    && self.was_disturbed(node, call.called, ctx)
             }
             Outcome::Rejected(Rejection::NotEnoughVoters) => {
                 let min_voters = self.config().min_voters;
                 let is_short = self.count_eligible(ctx) < min_voters as usize;
-                min_voters > 1 && (is_short || self.was_disturbed(call.called, ctx))
+                min_voters > 1 && (is_short || self.was_disturbed(node, call.called, ctx))
             }
             Outcome::Rejected(Rejection::Conflict(_)) | Outcome::Discarded { .. } => {
-                self.has_several_generations() && self.was_disturbed(call.called, ctx)
+                self.has_several_generations() && self.was_disturbed(node, call.called, ctx)
             }
             Outcome::Rejected(_) => false,
         };
@@ -142,10 +212,10 @@ impl RaftCluster {
             ReadError::TimedOut | ReadError::Lagging => {
                 // The margin covers the drift of the node's clock.
                 let has_waited = ctx.now().since(called) >= self.config().query_timeout * 9 / 10;
-                has_waited && self.was_disturbed(called, ctx)
+                has_waited && self.was_disturbed(node, called, ctx)
             }
             ReadError::Conflict(_) | ReadError::Discarded => {
-                self.has_several_generations() && self.was_disturbed(called, ctx)
+                self.has_several_generations() && self.was_disturbed(node, called, ctx)
             }
             ReadError::Busy => false,
         };
@@ -158,11 +228,16 @@ impl RaftCluster {
         self.coverage.reach(excuses::REQUEST_DISTURBED);
     }
 
-    /// Returns whether a fault or an operator's action has occurred since just before `called`, or
-    /// the elections after it have backed off until then.
-    fn was_disturbed(&mut self, called: SimTime, ctx: &mut RaftContext) -> bool {
+    /// Returns whether a fault has occurred since just before `called`, or the elections after it
+    /// have backed off until then, or the node itself was starting or stopping.
+    fn was_disturbed(&mut self, node: NodeIndex, called: SimTime, ctx: &mut RaftContext) -> bool {
         self.observe_causes(ctx);
         called <= self.disturbed_at() + self.setup.election_time() * ELECTIONS
+            || self
+                .causes
+                .off_duty_at
+                .get(&node)
+                .is_some_and(|at| called <= *at)
             || self.causes.backoff_at.is_some_and(|at| called <= at)
     }
 
@@ -215,20 +290,30 @@ impl RaftCluster {
         let mut others = (0..ctx.nodes_count())
             .map(NodeIndex)
             .filter(|it| *it != node);
-        !ctx.is_up(node)
-            || ctx.is_paused(node)
-            || self.node(node).is_stopped()
-            || self.stopping.contains(&node)
+        ctx.is_paused(node)
             || self.devices[node.0 as usize].slowdown > 1
+            || self.devices[node.0 as usize].is_full
+            || self.node(node).disk.has_failed()
             || others.any(|other| {
-                // After a fault, a new bond can require the timeout of an earlier handshake.
-                let lacks_bond =
-                    !self.network.is_bonded(node, other) && !self.node(other).has_left();
                 let faults = ctx.faults();
-                lacks_bond
-                    || faults.is_partitioned(node, other)
-                    || !self.is_timely(faults.links(node, other))
+                faults.is_partitioned(node, other) || !self.is_timely(faults.links(node, other))
             })
+    }
+
+    /// Returns whether the node runs, has a bond to each node on duty, and has a majority.
+    fn can_serve(&self, node: NodeIndex, ctx: &RaftContext) -> bool {
+        let mut others = (0..ctx.nodes_count()).map(NodeIndex);
+        // After a fault, a new bond can require the timeout of an earlier handshake.
+        let is_bonded = others.all(|other| {
+            other == node
+                || !self.is_on_duty(other)
+                || self.node(other).has_left()
+                || self.network.is_bonded(node, other)
+        });
+        ctx.is_up(node)
+            && !self.node(node).is_stopped()
+            && is_bonded
+            && self.has_open_majority(node, ctx)
     }
 
     /// Returns whether a link delivers every message, and lets a follower's read complete in time.
@@ -248,6 +333,7 @@ impl RaftCluster {
             let other = self.node(host);
             ctx.is_up(host)
                 && !other.is_stopped()
+                && (host == node || self.network.is_bonded(node, host))
                 && other.seen.me == Some(*voter)
                 && other.seen.generation == seen.generation
         };

@@ -123,8 +123,10 @@ pub(super) struct RaftClients {
     values: u64,
     /// The time at which the clients stop.
     pub(super) until: SimTime,
-    /// The time of the latest request to transfer the leadership or to change the voters.
-    pub(super) administered_at: SimTime,
+    /// The time of the latest request that can transfer the leadership.
+    pub(super) transferred_at: SimTime,
+    /// The latest time at which an operator removed a voter that may be alive.
+    pub(super) forced_at: SimTime,
 }
 
 impl RaftClients {
@@ -154,7 +156,8 @@ impl RaftClients {
             operations: 0,
             values: 0,
             until,
-            administered_at: SimTime::ZERO,
+            transferred_at: SimTime::ZERO,
+            forced_at: SimTime::ZERO,
         }
     }
 
@@ -231,7 +234,7 @@ impl RaftClients {
         }
         let is_administered = chance(&mut client.rng, workload.transfer_ppm);
         if is_administered {
-            self.administered_at = ctx.now();
+            self.transferred_at = ctx.now();
         }
         if is_administered && !leads && configured == LeadershipPreference::Normal {
             // With a factor of 1, the preference affects leadership transfers but does not lengthen
@@ -250,6 +253,7 @@ impl RaftClients {
             let wanted = client.acts / 2;
             let wanted = NodeIndex(wanted % nodes);
             let input = if is_removal {
+                self.forced_at = ctx.now();
                 Input::Remove(peer(wanted))
             } else {
                 Input::TransferLeadership((client.acts % 4 == 1).then(|| peer(wanted)))

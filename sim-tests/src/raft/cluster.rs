@@ -331,7 +331,7 @@ impl RaftCluster {
     }
 
     fn request_recovery(&mut self, node: NodeIndex, ctx: &mut RaftContext) {
-        self.clients.administered_at = ctx.now();
+        self.causes.record_fault(ctx.now());
         self.causes.is_recovery_requested = true;
         submit(node, Input::Recover, &mut self.harness, ctx);
     }
@@ -588,7 +588,7 @@ impl Environment<MemberDriver> for RaftCluster {
     fn start(&mut self, node: NodeIndex, boot_number: u32, ctx: &mut RaftContext) -> MemberDriver {
         let number = node.0 as usize;
         self.clients.started(node, boot_number);
-        self.causes.record_start(ctx.now());
+        self.causes.record_start(node, boot_number);
         let registers = Registers::new(RegisterOptions {
             is_honest: true,
             is_canonical: self.setup.is_canonical,
@@ -685,7 +685,7 @@ impl Environment<MemberDriver> for RaftCluster {
             RaftEvent::Leave(node) => {
                 if ctx.is_up(node) {
                     self.watches[node.0 as usize].is_departing = true;
-                    self.clients.administered_at = ctx.now();
+                    self.causes.record_stop(node);
                     submit(node, Input::Leave, &mut self.harness, ctx);
                 }
             }
@@ -693,6 +693,7 @@ impl Environment<MemberDriver> for RaftCluster {
                 if ctx.is_up(node) {
                     let deadline = ctx.monotonic(node) + self.config().election_timeout * 4;
                     self.stopping.insert(node);
+                    self.causes.record_stop(node);
                     submit(node, Input::ShutDownBy(deadline), &mut self.harness, ctx);
                 }
             }
@@ -709,7 +710,7 @@ impl Environment<MemberDriver> for RaftCluster {
     }
 
     fn fault(&mut self, fault: &Fault, ctx: &mut RaftContext) {
-        self.causes.record_fault(ctx.now());
+        self.observe_fault(fault, ctx.now());
         let disk = |node: &NodeIndex| node.0 as usize;
         match fault {
             Fault::Crash(node) => self.crashed(*node),

@@ -237,7 +237,10 @@ impl SchedulePlayer<'_> {
     fn administer(&mut self, input: Input) {
         let leader = self.leader();
         let (environment, ctx) = self.sim.environment_mut();
-        environment.clients.administered_at = ctx.now();
+        match input {
+            Input::Remove(_) => environment.clients.forced_at = ctx.now(),
+            _ => environment.clients.transferred_at = ctx.now(),
+        }
         submit(leader, input, &mut environment.harness, ctx);
     }
 
