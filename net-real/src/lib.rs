@@ -6,9 +6,17 @@
 //! network id discover each other by gossip and communicate over QUIC. There is no broker or
 //! coordination server to operate.
 //!
+//! Three or five nodes store each replicated collection, log or state machine. Other processes,
+//! such as cron jobs and autoscaled workers, connect as [clients](collections::CollectionClient),
+//! which have no disk, no vote and no replica.
+//!
 //! Smalti is designed for clusters of up to a few hundred Rust processes that you operate yourself.
 //! Nodes run on tokio. The `smalti-sim` crate runs the same application in a deterministic
 //! simulation with partitions, crashes and disk faults.
+//!
+//! This reference states the contract of each item. **If you are new to Smalti, start with the
+//! book,** which has the tutorials, a guide to each feature, and the instructions for deployment
+//! and recovery. Read it in `docs/src` of the repository, or run `mdbook serve docs`.
 //!
 //! # Examples
 //!
@@ -68,6 +76,8 @@
 //! | Replicate a message log, or consume a group's events | [`logs`] |
 //! | Take locks or elect a leader | [`leases`] |
 //! | Replicate your own state machine with Raft | [`Network::groups`], [`groups`] |
+//! | Use a collection, a log or leases as a client | [`collections::CollectionBuilder::client`] |
+//! | Use a state machine as a client | [`groups::GroupClient`] |
 //! | Store local files that a simulation controls | [`Network::files`], [`files`] |
 //! | Authorize peers | [`tickets`] |
 //! | Handle errors | [`Error`] |
