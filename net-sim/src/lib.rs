@@ -4,6 +4,9 @@
 //! builds, in any process, and regardless of the seeds that run in parallel. Every failure can
 //! therefore be replayed and debugged.
 //!
+//! The part "Test" of the book, in `docs/src` of the repository, has a tutorial and a guide to each
+//! task.
+//!
 //! # Examples
 //!
 //! ```
@@ -63,11 +66,43 @@
 //! clock is simulated. Runs are faster [without tokio's timers](Simulation::without_tokio_timers).
 //! [`Simulation::run_twice`] detects nondeterminism that was overlooked.
 //!
+//! # Limits of the interception
+//!
+//! - Only the thread of the simulation is intercepted. Other threads see the real system.
+//! - `SystemTime` follows the wall clock of the host, including its drift and its jumps. `Instant`
+//!   does not drift, so that it agrees with tokio's timers. To test an application with a drifting
+//!   monotonic clock, use [`Network::clock`](smalti_core::Network::clock).
+//! - The order of a `HashMap` or a `HashSet` differs between x86-64 and ARM. If an application
+//!   iterates over one, replay a seed on the architecture on which it has failed.
+//! - `HashMap` and `rand::rng()` store their state per thread. Tests and campaigns therefore build
+//!   each run on a new thread. [`Simulation::run`], [`Simulation::run_twice`] and
+//!   [`Simulation::run_to_warm_start`] cannot do that, so `HashMap` and `rand::rng()` do not repeat
+//!   there. `rand::rng()` can also remain seeded on the caller's thread afterwards.
+//! - All hosts share the randomness of their thread, so a failure that depends on it shrinks
+//!   poorly. A log field that generates a random value changes the run, and the replay then prints
+//!   a warning.
+//! - A blocking wait with a timeout, such as `recv_timeout`, never expires in a run or in the
+//!   function that builds the run.
+//! - Except with [`check_isolated`], a lazy static that uses randomness or creates a `HashMap`
+//!   changes the run that initializes it. A replay therefore repeats its seed and does not show the
+//!   first run. The *value* of such a static comes from the seed that runs first, so it can differ
+//!   in a replay.
+//! - Time does not advance during a poll, so a loop cannot wait for the clock. After a million
+//!   reads of `Instant` or `SystemTime` in one poll, the simulator advances both to end the loop,
+//!   and fails the run. Up to 61 consecutive polls of a task from `tokio::spawn` can count as one,
+//!   if the task is woken immediately and does not call `yield_now`.
+//! - A loop that waits for `tokio::time::Instant` or the node's clock without yielding is not
+//!   ended. The simulator reports the host as [stuck](Simulation#failures).
+//! - Under [`check()`], in a campaign, or on a platform other than Linux, the simulator does not
+//!   notice that a run has started a thread. On Linux, [`check_isolated`] prints a warning, but it
+//!   ignores the threads that were started before the call.
+//!
 //! # Architecture
 //!
 //! 1. A [`Simulation`] advances in steps. In each step, it runs its hosts in turn. Between steps,
 //!    it injects faults and polls the test's script (`cluster/running.rs`). Each host has its own
-//!    executor (`cluster/executors/`).
+//!    executor (`cluster/executors/`). By default, turmoil provides that executor, as a tokio
+//!    runtime whose clock advances in steps.
 //! 2. The runtime of a host implements Smalti's runtime traits (`cluster/runtime.rs`). Every call
 //!    is fenced, so it has no effect once the host has crashed (`cluster/state.rs`).
 //! 3. Each node runs the production QUIC endpoint with simulated timers and seeded cryptography

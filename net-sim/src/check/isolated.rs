@@ -55,6 +55,8 @@ thread_local! {
 /// input. A child inherits the environment and the working directory at the time of the call, and
 /// does not drop the values of the earlier code, such as the guard of a temporary directory.
 ///
+/// Child processes work under `cargo test`, under nextest and from `main`.
+///
 /// A seed fails if its process aborts or exits, or if its simulation makes no progress for 60 s of
 /// real time. Such a failure is saved and can be replayed, but is not shrunk. A child is killed if
 /// its parent exits for any reason. On Unix, this requires `/bin/sh`. On Windows, it happens only

@@ -57,7 +57,9 @@ const LOG: &str = "debug,quinn=info";
 /// shrinks the failed run, by removing the random faults and the
 /// [operations](crate::operation_enabled) that the failure does not require. Shrinking stops after
 /// 20 s or 60 attempts, whichever takes longer. The shrunk run is saved as a replay file and as a
-/// timeline page. To detect nondeterministic applications, the first seed runs twice.
+/// timeline page. The report lists each fault with its repair, such as a crash and the restart, and
+/// counts the two as one fault. To detect nondeterministic applications, the first seed and any
+/// failing seed run twice.
 ///
 /// A failing seed is added to `smalti-regressions.txt` in the directory of the package. Later runs
 /// of the same test start with its saved seeds, so commit this file.
@@ -65,6 +67,11 @@ const LOG: &str = "debug,quinn=info";
 /// If all seeds pass, a coverage summary is printed to standard error, even if the test's output is
 /// captured. For each feature that the application used, the summary names the important events
 /// that no seed caused, such as a failover, a snapshot restore or a lease expiry.
+///
+/// For example, a log appends an id again if a retry of `append_with_id` arrives after the
+/// duplicate window. Default faults are shorter than the default window of two minutes, so the
+/// summary reports `no id repeated after the duplicate window`. Script a longer outage, or shorten
+/// the window in the test with `Retention::expire_ids_after`.
 ///
 /// A long test prints its progress every 10 s. On Unix, `SIGINT` (Ctrl-C) and `SIGTERM` also print
 /// the progress and the seeds that remain. After the first call to `check`, these signals terminate

@@ -15,7 +15,8 @@ const ATTEMPTS: usize = 6;
 pub(crate) const RECORDED: Range<u64> = 0..CHECKPOINT_EVERY;
 
 /// The table of the crates that are known to diverge or to hang.
-pub(crate) const CRATES_TABLE: &str = "the table in the book's chapter \"Third-party crates\"";
+pub(crate) const CRATES_TABLE: &str =
+    "the table in the book's chapter \"Determinism and third-party crates\"";
 
 const SHARED_PROCESS_CAUSE: &str = "\
 use `check_isolated`, which starts a new process for each run; plain `tokio::select!`, \

@@ -61,6 +61,8 @@ thread_local! {
 /// must ignore writes while this function returns `true`. It returns `false` for the tasks of a
 /// replica whose application has returned.
 ///
+/// Two panics in the destructors of one task still abort the process.
+///
 /// # Examples
 /// ```
 /// use std::sync::Mutex;

@@ -92,6 +92,28 @@ pub(super) struct HostSpec {
 /// [host](Self::host) has returned `Ok` and the script has finished, or at the first failure. Use
 /// [`check_isolated`](crate::check_isolated) to run a simulation for many seeds.
 ///
+/// # Failures
+///
+/// [`Cause`] lists the reasons why a run fails. A panic in any task fails the run, including a task
+/// that is never awaited, a task of `spawn_blocking`, and a destructor at the exit of a replica.
+///
+/// A test also fails if it cannot test what it describes: its faults end before they begin, a
+/// deployment never becomes ready, the `process` of a workload never runs, or the test ignores its
+/// seed. Only a script without a fault plan may end before its deployment is ready.
+///
+/// The simulator cannot interrupt code that never yields, such as a loop without `await` or a
+/// blocking call. After 10 s of real time, it prints the seed and the host that are stuck.
+/// `check_isolated` fails the seed after 60 s. Any other run terminates the process after five
+/// minutes.
+///
+/// # Limits
+///
+/// - Hosts run in turn, for one step of 2 to 10 ms each. Timers retain their millisecond precision
+///   within a step.
+/// - Traffic grows with the square of the number of hosts, so a simulation suits up to about ten
+///   nodes.
+/// - BBR congestion control is not deterministic, so tests and campaigns refuse it.
+///
 /// # Examples
 /// ```
 /// use smalti_sim::Simulation;

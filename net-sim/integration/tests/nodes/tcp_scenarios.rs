@@ -1,6 +1,6 @@
 //! One table of TCP scenarios, which runs on the simulator and on the sockets of Linux.
 //!
-//! `docs/src/simulated-services.md` names each step whose results differ.
+//! The documentation of `smalti_sim::net` names each step whose results differ.
 
 use std::io::ErrorKind::{AddrInUse, BrokenPipe, ConnectionRefused, ConnectionReset};
 use std::io::{self, ErrorKind};

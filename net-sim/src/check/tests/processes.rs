@@ -145,7 +145,7 @@ fn a_child_that_hangs_fails_its_seed() {
     launcher.hang_limit = 9 * SECOND;
     assert_contains(
         &report(launcher),
-        &["seed 1 failed", "stuck: host alice", "Third-party crates"],
+        &["seed 1 failed", "stuck: host alice", "third-party crates"],
     );
 }
 
@@ -165,7 +165,7 @@ fn a_divergence_between_processes_does_not_recommend_processes() {
     }));
     assert_contains(
         &report,
-        &["first differ on host alice", "Third-party crates"],
+        &["first differ on host alice", "third-party crates"],
     );
     assert!(!report.contains("check_isolated"), "{report}");
 }

@@ -33,6 +33,13 @@ use crate::NodeIndex;
 /// deployments of a simulation share a network secret. Unlike in production, the first start skips
 /// the [bootstrap wait](Self::with_initial_bootstrap_wait).
 ///
+/// # Limits
+///
+/// - The orchestrator has no liveness probe, and its restart backoff is not configurable.
+/// - Addresses are never reused, and there are no load balancers.
+/// - Shrinking does not skip the orchestrator's actions. To make an action optional, guard it with
+///   [`operation_enabled`](crate::operation_enabled).
+///
 /// # Examples
 /// ```
 /// use smalti::Network;
@@ -104,7 +111,8 @@ impl Deployment {
     ///
     /// A process that exits without having received SIGTERM is restarted with the same address,
     /// disk and revision. The backoff starts at 1 s and doubles up to 60 s. It is reset when a
-    /// process has run for 10 minutes, or when the script starts the replica.
+    /// process has run for 10 minutes, or when the script starts the replica. A crash or a pause of
+    /// the host postpones the restart until the fault ends.
     ///
     /// # Examples
     /// ```

@@ -59,8 +59,22 @@
 //! Packets leave and arrive between the steps of the simulation, which adds up to 20 ms to their
 //! latency. Application ports are separate from the port of the host's Smalti node.
 //!
-//! Unlike on Linux, a reset discards the data that the peer has not read yet. The chapter
-//! "Simulating HTTP and gRPC services" of the book lists the known differences.
+//! Broadcast and multicast are not simulated.
+//!
+//! # Differences from Linux
+//!
+//! One table of TCP scenarios runs on both Linux and the simulator. These differences are known:
+//!
+//! - A reset discards the data that the peer has not read yet, which Linux still delivers. If a
+//!   server responds and closes the connection without reading the whole request, the client can
+//!   lose the response. Read the request to its end before closing.
+//! - If the peer has closed the connection and the application has not read the end of the stream,
+//!   a write fails with `ConnectionReset`. On Linux, it fails with `BrokenPipe`. On loopback, such
+//!   writes do not fail in the simulator, and block when the buffers are full.
+//! - A listener cannot bind a port that an open connection still uses. On Linux, tokio permits this
+//!   with `SO_REUSEADDR`.
+//! - A replica that exits or is killed does not close its open connections, so its peers see a
+//!   power loss. Linux closes the sockets of a process when the process ends.
 
 mod fabric;
 #[cfg(any(feature = "axum", feature = "hyper"))]
