@@ -79,6 +79,12 @@ pub trait Datum: Send + Sized + 'static {
     /// default id, the producer therefore refuses the consumer unless their types have the same
     /// full name, including the crate and the module. Names are not compared if either end calls
     /// `with_stream_id`, even with this id, or if its type overrides this method with another id.
+    ///
+    /// The comparison ignores the paths of `std`, `core` and `alloc`, and is skipped if either node
+    /// runs Smalti 0.1. Each binary is a separate crate, so two binaries have different types if
+    /// each defines the message, or includes the same file with `mod`. Two versions of one crate
+    /// have the same names. A type of another crate can change its full name in a new release of
+    /// that crate, so set an id if the message type includes one.
     #[must_use]
     fn stream_id() -> StreamId {
         stream_of_schema(Self::schema())

@@ -35,6 +35,15 @@ use crate::runtime::{Disk, DiskFile, Spawner};
 ///     files.rename("report.partial", "report").await
 /// }
 /// ```
+///
+/// # Limits
+/// - The files share the device, the file descriptors and the inodes with the node. A sync of
+///   gigabytes can delay the writes of durable groups, so sync a large file in parts.
+/// - Besides the reserve and the headroom, the files leave another eighth of the reserve free, so
+///   that the node still accepts small writes to its groups. The metric `smalti_disk_used_bytes`
+///   does not include the files, but the free space reflects them.
+/// - On Windows, the node keeps no space free, and names may not be durable.
+/// - A simulated file is in memory, and is limited to 4 GiB.
 #[derive(Clone)]
 pub struct Files(Arc<FileQueue>);
 

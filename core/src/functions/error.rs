@@ -117,6 +117,12 @@ pub enum CallError<E> {
     /// run.
     TimedOut,
     /// The handler failed or became unreachable during the call. The function may have run.
+    ///
+    /// A connection can also fail just before the call is written to it. A node that notices that
+    /// it was paused for 10 s opens new connections first. That does not cover a suspended machine
+    /// whose monotonic clock has stopped, or a pause of 7 to 10 s, after which a peer may already
+    /// have closed the connection. Declare the function `idempotent`, so that such a call is
+    /// retried.
     Unknown,
     /// The handler cancelled the call because this node's ticket expired, was removed, or is no
     /// longer accepted. The function may have run.

@@ -153,6 +153,11 @@ impl<Q: Datum, R: Datum, E: Datum> HandlerBuilder<Q, R, E> {
     }
 
     /// Sets the maximum number of calls that run concurrently. The default is 256.
+    ///
+    /// A handler never ends a call in favour of another one, so a slow transfer continues until the
+    /// call's timeout. The last or only reply of a call releases the slot while it is being sent,
+    /// if it fits into the handler's budget of 64 MiB for such replies. Otherwise, it waits in its
+    /// slot. A handler also holds at most 64 MiB of requests.
     pub const fn with_max_concurrent(mut self, calls: usize) -> Self {
         self.limits.max_concurrent = calls;
         self

@@ -128,6 +128,9 @@ impl StreamConditions {
     /// cause messages that any producer may send. For a producer, it is met while there is at least
     /// one subscription, once the [wait for the known consumers](super::Producer::send) has ended.
     ///
+    /// A producer also counts as unresponsive while its connection is being established, which
+    /// matters if the round-trip time exceeds 1 s.
+    ///
     /// # Errors
     /// The condition resolves to [`Stopped`] if it is not met and the producer or consumer has
     /// stopped.

@@ -58,6 +58,16 @@ const RECV_BATCH_MAX: usize = 16_384;
 /// [`events`](Self::events). They include messages that the consumer of a stream skips because it
 /// [cannot decode](Event::Undecodable) them.
 ///
+/// A connection can fail just before the producer writes to it, for example on a suspended machine.
+/// The consumer reports those messages as missed. If a producer does not wait for an older
+/// consumer, the messages that it sends before the consumer discovers it are reported too. That
+/// does not apply with [`with_max_producers`](ConsumerBuilder::with_max_producers), or if the
+/// producer closes before it is discovered.
+///
+/// Dropping a consumer does not recall the messages that are in flight. If you replace the consumer
+/// of a long history faster than a slow link delivers them, it makes no progress, so reuse
+/// consumers.
+///
 /// # Cancel safety
 /// The subscription belongs to the consumer, so dropping the future of [`recv`](Self::recv) or of a
 /// [condition](Self::when) neither ends the subscription nor loses a message. After the consumer is
@@ -551,6 +561,10 @@ impl<D: Datum> ConsumerBuilder<D> {
     /// consumer to be disconnected or to wait for a slot, and neither delays nor fails `close`. It
     /// still uses bandwidth, counts towards the producer's 64 criteria that are not indexed, and
     /// can delay the shutdown of the producer's node by 5 s.
+    ///
+    /// At its queue limit, a producer first disconnects the best-effort consumers until they
+    /// together occupy less than one buffer, even if it has a history. Such a consumer
+    /// resubscribes, and reports the gap before its next message.
     ///
     /// # Examples
     /// ```no_run

@@ -71,6 +71,23 @@ const SEND_BATCH_LEN: usize = 256;
 /// producer.close().await?;
 /// # Ok(()) }
 /// ```
+///
+/// # Closing
+/// `close` on the last handle waits until every ordinary consumer has acknowledged that its buffer
+/// has all messages, or has unsubscribed. It has no timeout while the consumers read, and does not
+/// wait for a [stopped](ProducerBuilder::disconnect_lagging) one.
+///
+/// It fails if a consumer may have missed a message at any time since it first subscribed. The
+/// error names the consumer's node and the cause, such as a lost connection, a disconnection, or a
+/// node that did not answer the new producer. The other consumers are drained nevertheless, and a
+/// loss that a history has repaired does not count. `close` can also fail although all messages
+/// have arrived, if an acknowledgement is lost or the consumer has stopped. It does not report a
+/// consumer that never subscribed because its node was unknown or unreachable.
+///
+/// If the node builds a new producer of the stream, a slow consumer first receives the rest of the
+/// old producer's messages. Its buffer grows to at most 64 MiB for this. The new producer skips a
+/// consumer that needs over 10 s to receive that rest, and its `close` reports the loss. To prevent
+/// this, await `close` before you build the next producer.
 #[doc(alias("publish", "publisher"))]
 pub struct Producer<D> {
     core: Arc<ProducerCore>,
@@ -105,6 +122,14 @@ impl<D: Datum> Producer<D> {
     /// A new producer without a history first waits until the consumers that its node knows have
     /// subscribed. It does not wait for a node that is unreachable, or that has not answered after
     /// 10 s. A call that has waited for 10 s logs a warning with the reason.
+    ///
+    /// The wait starts once the node has synced its catalog with a peer, or has failed to reach
+    /// one. A new node knows few others if that peer is stopping or has just started. If a consumer
+    /// needs the first messages, use [`online_when`](ProducerBuilder::online_when), a history or a
+    /// log.
+    ///
+    /// The method has no timeout. Tasks that send to each other without reading can deadlock, so
+    /// read in another task.
     ///
     /// # Errors
     /// Fails if the producer is closed, or if the message cannot be encoded or
@@ -636,6 +661,43 @@ impl<D: Datum> ProducerBuilder<D> {
     /// instead of being disconnected. With `false`, sending and `close` wait for the slowest
     /// ordinary consumer, which can block the producer indefinitely. Sending then also waits while
     /// such a consumer replays the history.
+    ///
+    /// # Slow consumers with the defaults
+    /// A message counts as received while it is in transit or in the consumer's own buffer. The
+    /// backlogs of different criteria add up, so four consumers with different criteria reach the
+    /// limit if each is 16 MiB behind.
+    ///
+    /// | Situation | Result |
+    /// | --- | --- |
+    /// | A sole consumer is slow, or all are equally slow | Sending waits, and nothing is lost |
+    /// | 40 MB go to a local consumer and over a slow link | Nothing is lost, and `close` waits |
+    /// | 160 MB go to the same consumers | The remote one is disconnected, and `close` fails |
+    /// | 160 MB go to one topic, and another topic is idle | Sending waits, and nothing is lost |
+    /// | The idle topic gets one message meanwhile | The busy topic's consumer can be disconnected |
+    /// | One of two consumers reads 1 of 2 MB/s | It is disconnected about once a minute |
+    ///
+    /// The producer logs a warning for each disconnection. The consumer reads the messages that it
+    /// has buffered, resubscribes and reports the gap. Until then, a slow consumer occupies up to
+    /// 64 MiB in each producer, reads messages that are that old, and delays `close`. It also
+    /// delays a topic that was idle during those 64 MiB. Lower the queue limit if fresh messages
+    /// matter more than old ones.
+    ///
+    /// Consumers that pause together lose nothing until one of them has resumed and caught up. A
+    /// producer with a history needs no consumer, so even its only consumer can fall behind the
+    /// history. A producer that sends nothing disconnects a stopped consumer only when it is
+    /// closed.
+    ///
+    /// # Limits
+    /// Pass `false` or use a history in these cases:
+    ///
+    /// - A producer cannot see how much a consumer has read. Equally slow consumers can therefore
+    ///   lose messages if you lower the queue limit, or if one of them runs Smalti 0.1, which
+    ///   buffers 64 MiB. With a lower limit, you can instead reduce each consumer's buffer to about
+    ///   a quarter of the limit.
+    /// - Messages of exactly 16 MiB can be lost if one node has a further consumer that is idle.
+    /// - A consumer that needs over 10 s for one message counts as stopped while its buffer is
+    ///   full. `close` then disconnects it and fails, even if it is the only consumer. Three
+    ///   messages of 16 MB are enough.
     pub const fn disconnect_lagging(mut self, disconnect: bool) -> Self {
         self.settings.config.disconnect_lagging = disconnect;
         self

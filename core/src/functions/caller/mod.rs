@@ -56,6 +56,23 @@ const LISTED_HANDLERS_MAX: usize = 8;
 /// println!("bread costs {}", caller.call("bread".to_owned()).await?);
 /// # Ok(()) }
 /// ```
+///
+/// # Load balancing
+/// For each call, the caller picks two handlers at random, compares their latency and their number
+/// of running calls, and uses the better one. A handler without a free slot refuses the call, and
+/// the caller tries another.
+///
+/// If a handler fails many calls while the other handlers succeed, the caller *ejects* it for up to
+/// 30 s. An ejected handler is used only if all other handlers are full or down. A caller also
+/// tries a handler last if its node is not [live](crate::discovery::Discovery::is_live), so that a
+/// new process skips the handlers that have crashed.
+///
+/// After a handler that the node has never reached has failed, the caller tries all such handlers
+/// last, and dials them in the background. Until it has reached them, it also
+/// [routes](Self::routed_by) their keys to other handlers.
+///
+/// Small calls to one node share a QUIC stream, so a backlog of one function on a slow link delays
+/// the others.
 #[doc(alias("rpc", "client"))]
 pub struct Caller<Q, R, E> {
     core: Arc<CallerCore>,
@@ -107,6 +124,11 @@ impl<Q: Datum, R: Datum, E: Datum> Caller<Q, R, E> {
     /// failed and another handler is not. To resume, call again with the offset that was reached.
     ///
     /// This setting does not affect [`call`](Self::call).
+    ///
+    /// Without this setting, or if the function is not idempotent, a stream waits for its timeout
+    /// or for the loss of its connection, and therefore survives a short pause of its handler. With
+    /// this setting, a caller that neither reads nor drops the replies can hold a slot of the
+    /// handler for 24 h.
     ///
     /// # Examples
     /// ```no_run

@@ -42,7 +42,8 @@ pub const CRITERIA_MAX: usize = 64;
 /// - Types that are strings in JSON, such as ids, addresses and decimals, compare as strings. See
 ///   [`Value::of`].
 /// - A comparison holds for a list if it holds for any element.
-/// - A comparison is false if the field is absent or has another type.
+/// - A comparison is false if the field is absent or has another type. If no message has a field
+///   for 2 s after the first one that lacks it, the producer logs a warning that names the field.
 ///
 /// # Limits
 /// Criteria can contain up to 64 comparisons and operators, and their encoding can be up to 2,048
