@@ -235,6 +235,10 @@ impl Decode for AnyValue {
 /// or removed, the collection is offline on this node, and local reads return the last contents
 /// that were complete.
 ///
+/// Strong reads fail with this error, and unconditional writes are still applied. `smalti inspect`
+/// reports the number of such values. The node stays ready and continues to serve clients, so
+/// `smalti remove` can remove the value.
+///
 /// # Examples
 /// ```
 /// # mod smalti { pub mod collections { pub use smalti_collections::*; } }

@@ -77,9 +77,8 @@ impl<C: Collection> Replicated for C {
 /// A builder that opens a collection, a log or a set of leases. The `builder` function of each
 /// type, such as [`Map::builder`](super::Map::builder), returns it.
 ///
-/// If the node already has the collection open with the same types and settings, opening it returns
-/// a clone of the existing handle. Ticket validators are equal only if they come from clones of one
-/// configuration.
+/// A collection is identified by its kind, its id and its secrets. Nodes that differ in any of
+/// these open different collections.
 ///
 /// # Examples
 /// ```
@@ -93,6 +92,36 @@ impl<C: Collection> Replicated for C {
 ///         .await
 /// }
 /// ```
+///
+/// # Opening a collection twice
+/// All handles of a collection on one node share one replica. Each handle has its own command
+/// timeout and `join_only` setting, and can be a reader or a writer. A reader's replica starts to
+/// vote when its node opens a writer. The handles of a set of leases also share one session, which
+/// uses the command timeout of the first handle.
+///
+/// The types and all other settings must be equal. Otherwise, opening fails with an error that
+/// names both values, and does not affect the replica. `Jwt` and `Tdx` validators are equal if
+/// their settings are. Other validators are equal if they have the same type, class and
+/// [`settings`](crate::tickets::TicketValidator::settings), and the replica continues to use the
+/// first one.
+///
+/// The first open or [host](crate::Network::host) binds the types and the settings until the
+/// replica leaves, fails or is deleted, even if no handle remains. To change them, restart the
+/// process, or leave the collection first.
+///
+/// A [passive](crate::groups::MemberFlags::is_passive) member has no types yet, so it stops while
+/// the node tries the key type of the first open. If that fails, the passive member starts again
+/// with its previous settings, 0.5 s after the last handle is dropped.
+///
+/// # Wrong types
+/// An empty collection opens with the wrong key type, because there is no key to compare. That
+/// member stops at the first write of another node, and loses nothing. Restart the process with the
+/// right type. A stopped voter counts as failed, and the restart discards its copy of an in-memory
+/// collection.
+///
+/// A wrong value type looks like an [undecodable value](super::UndecodableValue), so waiting for
+/// the collection fails. The node continues to replicate the collection, but cannot read the values
+/// until the process restarts with the right type.
 #[must_use = "the collection is not opened until a reader or writer is awaited"]
 pub struct CollectionBuilder<'a, C: Replicated> {
     pub(crate) network: &'a Network,
@@ -111,8 +140,8 @@ impl<'a, C: Replicated> CollectionBuilder<'a, C> {
         }
     }
 
-    /// Sets the storage, secrets and consensus settings. By default, the collection is stored in
-    /// memory and every node of the network can write to it.
+    /// Sets the storage, secrets and consensus settings. By default, the collection is durable if
+    /// the node has a data directory, and every node of the network can write to it.
     pub fn with_config(mut self, config: CollectionConfig) -> Self {
         self.config = config;
         self

@@ -208,6 +208,9 @@ impl CollectionConfig {
     ///
     /// A reader, or a writer [without a vote](Self::without_vote), needs no data directory. Without
     /// this setting, it can also join a durable collection, and holds its replica in memory.
+    ///
+    /// Such a member copies the contents again after each restart, and writes no backups. A reader
+    /// that has a data directory needs [`Storage::InMemory`] to join an in-memory collection.
     #[must_use]
     pub fn with_storage(mut self, storage: Storage) -> Self {
         self.storage = Some(storage);

@@ -42,6 +42,10 @@ pub(super) type Exchanged<C, R, F> = Result<Result<Executed<R>, Executed<F>>, Wr
 ///
 /// A reader dereferences to a read-only [`GroupAdmin`], which reports the status of the group.
 ///
+/// An open that fails or is cancelled does not make the node a lasting member. If the last writer
+/// of an in-memory collection leaves while readers remain, the collection recovers from a reader in
+/// a new generation.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
@@ -90,6 +94,16 @@ pub struct Reader<C: Collection> {
 /// assert_eq!(prices.get("bread"), Some(310));
 /// # Ok(()) }
 /// ```
+///
+/// # Limits
+/// - A write or batch has at most 8 MiB when it is encoded, and at most 262,144 operations and
+///   elements. Each operation counts once, and so does each element that you pass to an operation
+///   such as `extend`. A larger write fails without effect, so split it.
+/// - Members apply a write that changes many elements on a blocking thread, so it causes no
+///   election. Later writes and strong reads wait for it, and local reads return the previous
+///   contents.
+/// - If a key's `Ord` panics only for some pairs of keys, the collection stops, and local reads can
+///   show a part of the write that failed. Derive `Ord`, or make sure that it cannot panic.
 pub struct Writer<C: Collection, A = Reader<C>> {
     /// The reader of a member, or the gateway of a client.
     inner: Arc<A>,

@@ -34,9 +34,10 @@
 //! - **Local reads.** Reads use the local replica and may be stale, but they see this node's
 //!   completed writes, unless the node cannot decode a value. [`Reader::strong`] performs a
 //!   linearizable read.
-//! - **Durability.** Collections are in memory unless [configured](CollectionConfig::with_storage)
-//!   otherwise. A forced recovery or a split brain can discard acknowledged writes, which is
-//!   reported as a [`GenerationChange`](crate::groups::GenerationChange).
+//! - **Durability.** By [default](CollectionConfig::with_storage), a collection is durable on a
+//!   node with a data directory, and in memory otherwise. A forced recovery or a split brain can
+//!   discard acknowledged writes, which is reported as a
+//!   [`GenerationChange`](crate::groups::GenerationChange).
 
 // | Module | Purpose |
 // | --- | --- |

@@ -10,6 +10,9 @@ use smalti_base::text::Name;
 /// collection by its name, which a [`StoreId`] does not always [retain](StoreId::name). Pass a name
 /// that is built at run time as a string.
 ///
+/// A derived id has no name, and neither has one that a process converts after 65,536 other names.
+/// No node hosts such a collection, so it is reported as under-replicated.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network, tenant: u32) -> Result<(), smalti::Error> {

@@ -110,6 +110,15 @@ fn convert<T, U>(item: NextItem<T>, convert: impl Fn(T) -> Result<U, QueryError>
 /// up from a snapshot or has had an undecodable value, or after a restore or a [generation
 /// change](crate::groups::GenerationChange).
 ///
+/// The retained changes use at most half of the collection's share of the node's `cache_bytes`, in
+/// which a struct counts twice its encoded size. The changes of the latest version may exceed that
+/// share. Writes beyond these limits do not lag the idle watches of other keys, unless a single
+/// write or batch exceeds the fixed limits. A watch is idle once it has yielded all of its changes,
+/// and on a client one round trip later.
+///
+/// Each watch of a client needs a read to report [`Lagged`]. If the client's other reads saturate
+/// its link, thousands of watches can take minutes to resume, so watch one range instead.
+///
 /// # Examples
 /// ```no_run
 /// # use smalti::collections::MapReader;

@@ -53,6 +53,9 @@ enum IfHeld {
 /// its [`Gateway`]. It renews its leases itself, so they survive the failure of the gateway if the
 /// client reaches another member within two thirds of the TTL.
 ///
+/// The requests of one handle run one after another. Dropping the last handle releases the leases
+/// in the background, and opening the set again waits for that release.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {
@@ -171,6 +174,10 @@ impl<K: Key, V: Value, A> Leases<K, V, A> {
     /// If the key is held, the request waits in a FIFO queue without a time limit. A waiter moves
     /// to the end of the queue only if its node has been unreachable for longer than the TTL. Locks
     /// are not reentrant, so a second request of the same node also waits.
+    ///
+    /// A request is granted only while at least a third of the TTL remains, and otherwise after the
+    /// next renewal. A process that crashes and restarts with the same node key waits until its
+    /// previous lease has expired.
     ///
     /// # Errors
     /// Fails if the key or the value cannot be stored, if 65,536 requests of this node are already

@@ -14,6 +14,9 @@ use smalti_base::Error;
 ///
 /// If the node shuts down, the lease is [lost](Self::lost) and the key is then released.
 ///
+/// A node that shuts down first lets its running calls finish. The release requires a quorum, so a
+/// lease may have to expire if all nodes stop together.
+///
 /// # Examples
 /// ```no_run
 /// # use smalti::leases::Leases;

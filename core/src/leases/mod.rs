@@ -39,6 +39,14 @@
 //! restart of all members of an in-memory set also creates a generation, so clients can acquire
 //! only durable leases.
 //!
+//! A recovery can lose acknowledged acquisitions and releases. Each holder then loses its leases at
+//! its next renewal, and the keys become free one TTL later. When the generations of a split brain
+//! meet, an in-memory loser switches to the winner without an operator, and its holders lose their
+//! leases.
+//!
+//! A deletion does not wait for the holders. If a set with the same name is created, it can grant a
+//! key before the previous holder has noticed its loss.
+//!
 //! Restoring a backup into a running group changes no holder and never lowers a token. If all state
 //! has been lost, new tokens start at the wall clock in microseconds, or at the [configured
 //! minimum](crate::collections::CollectionBuilder::with_min_token).

@@ -65,6 +65,11 @@ impl Network {
     /// Whether a collection requires tickets is fixed at its creation. If `config` disagrees with a
     /// collection that the node stores, the node logs that error and is not ready.
     ///
+    /// Any node can claim to store a collection. If `config` has neither secrets nor required
+    /// tickets, any node of the network can therefore make a host join up to its limit of 512
+    /// groups. If another node writes a key that the host cannot decode, the host's replica stops,
+    /// and its node is not ready.
+    ///
     /// # Errors
     /// Fails if `config` is invalid, has a write verifier without the write secret, or is durable
     /// although the node has no data directory. Fails with

@@ -162,6 +162,18 @@ pub struct Config {
     /// With fewer voters, commands wait, and fail once that state has lasted for two election
     /// timeouts. Membership changes, reads, readiness, deletions and restores are not affected. Set
     /// the same value on all members. Default: 1.
+    ///
+    /// A voter that is down counts until it is removed. The leader's value decides whether a
+    /// command is accepted, so one node without the setting voids the guarantee while it leads. On
+    /// a node with a lower value than the leader's, refused commands time out instead of failing
+    /// with `NotEnoughVoters`.
+    ///
+    /// TTLs still expire. The renewal of a lease and the acknowledgement of a message are commands,
+    /// so holders lose their leases, and consumer groups receive errors.
+    ///
+    /// The setting does not prevent voters from leaving, and a recovered group starts with one
+    /// voter. In both cases, add nodes or lower the setting to resume writes. With a minimum of
+    /// five, writes also stop if two voters fail and no other member can replace them.
     pub min_voters: u32,
     /// The storage, which the group builder derives from its storage.
     #[doc(hidden)]

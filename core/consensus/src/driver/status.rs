@@ -206,6 +206,22 @@ pub struct MemberFlags {
     /// Whether the node runs the group from its data directory, because the application has not
     /// opened the group since the node started. A passive member votes and stores the log, but
     /// applies no entries.
+    ///
+    /// A passive member serves no reads or backups, and does not recover a group. Timers and TTLs
+    /// wait for an active leader. If no active member supplies snapshots, a passive member stops
+    /// accepting entries once its log exceeds 128 MiB plus twice its snapshot. It frees removed
+    /// data only after an active member has saved a snapshot, so open the group on a node whose
+    /// disk is full. If a passive member fails to start, the node logs the error, and retries after
+    /// an I/O error.
+    ///
+    /// A node cannot know which groups its application will still open. A group that is not opened
+    /// within 500 ms of a restart first starts as a passive member, and then starts again, which
+    /// causes extra elections. Open the groups concurrently to prevent this.
+    ///
+    /// If the group has no handle, a join replaces the running member before it can detect that a
+    /// state machine with an equal signature cannot apply the log. The node then continues as a
+    /// passive member, or not at all if the group can have none. Join the group again with the
+    /// right state machine.
     pub is_passive: bool,
     /// Whether the node is passive, and cannot follow the group until the application opens it.
     pub needs_state_machine: bool,

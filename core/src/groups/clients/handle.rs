@@ -58,6 +58,30 @@ const RELOADS_MAX: usize = 256;
 /// println!("connected to {:?}", prices.peer());
 /// # Ok(()) }
 /// ```
+///
+/// # Sessions
+/// A group has sessions for 4,096 writing clients, and a further client evicts the least recently
+/// used session. The evicted client opens a new session, but its pending writes end with an unknown
+/// outcome. A client closes its session when its last handle is dropped, or when its node shuts
+/// down. The session of a client that has crashed ends only when newer ones evict it.
+///
+/// A session retains up to 1 MiB of results for a failover, and drops them after ten minutes
+/// without a write. If a result is needed but no longer retained, the write fails with
+/// [`OutputLost`](crate::groups::CommandError::OutputLost), which means that it was applied. For a
+/// batch or a conditional write, only the result shows whether it had an effect, so the outcome is
+/// unknown. To prevent this, keep fewer writes with large results in flight.
+///
+/// # Limits
+/// - A member serves about 16,000 idle clients of all its groups together. Beyond that, it
+///   disconnects the oldest ones, which then connect again.
+/// - A command waits behind the client's own large commands to the same group, even if it renews a
+///   lease. Use a separate client for bulk writes.
+/// - A short read does not queue behind the client's long results, but shares their path. A read in
+///   the middle of a burst also waits while the gateway tries the others, which can require a disk
+///   read for each. Send urgent reads before or after a burst.
+/// - A path that becomes much slower delays everything in its buffers, including the renewals of
+///   leases, so use a longer TTL on such a path. A path that becomes longer is used fully only by
+///   new connections.
 #[derive(Clone)]
 pub struct Gateway(Arc<ClientShared>);
 
