@@ -242,6 +242,41 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// delivery.ack().await?;
 /// # Ok(()) }
 /// ```
+///
+/// # Throughput
+/// The stream claims one message per round trip, even under `for_each_concurrent`. If a claim takes
+/// 10 ms, the stream yields at most 100 messages per second. Use [`recv_many`](Self::recv_many), or
+/// join several times. The workers of a node share their round trips to the leader.
+///
+/// # Redelivery
+/// - Each delivery that the application has received counts as an attempt. If a worker is dropped
+///   or its node shuts down, the messages that it has claimed but not received return immediately,
+///   without an attempt.
+/// - Dropping a worker fails all of its deliveries. If one message causes a panic, the others of
+///   its batch are retried with it. Catch the panic, or use [`recv`](Self::recv).
+/// - Other nodes receive a retry first. Retries avoid nodes, and not workers, so a faulty worker
+///   can receive a message repeatedly although its node has healthy workers.
+/// - Retries precede new messages until their tenth attempt. Afterwards, a message waits until a
+///   batch has room for it. After an outage of several minutes, such messages and their keys
+///   therefore follow the backlog.
+/// - A delivery is *lost* if it ends with a crash, a partition or a timeout. After five lost
+///   deliveries, or half of a lower [limit](ConsumerGroupBuilder::with_max_deliveries), each node
+///   receives only one such message of a log at a time, so that no other message is lost with it.
+///   Many such messages drain slowly. Set the acknowledgement timeout above the processing time of
+///   a whole batch, or call [`extend`](LogDelivery::extend).
+/// - A worker that lets its deliveries time out can cause dead letters if the other nodes are too
+///   busy to take the retries. Call [`retry`](LogDelivery::retry) instead of dropping a delivery.
+///
+/// # Limits
+/// A consumer group receives no new messages while it has the
+/// [maximum](ConsumerGroupBuilder::with_max_pending) of pending messages, or 65,536 dead letters.
+/// It can exceed the latter, because the messages that are already pending or wait for their key
+/// can still become dead letters.
+///
+/// The consumer group stores a copy of each dead letter, which survives retention and is part of
+/// snapshots and backups. Once these copies exceed 64 MiB, or if the disks are full, dead letters
+/// prevent the removal of messages instead. Run a [dead-letter
+/// handler](ConsumerGroupBuilder::dead_letters).
 pub struct GroupConsumer<T> {
     consumer: Arc<ConsumerGuard>,
     /// Shared only with `next`, so the lock is never contended.

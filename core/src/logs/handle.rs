@@ -45,6 +45,9 @@ use crate::runtime::BoxFuture;
 /// before a client appends a new variant. A member with [`AnyMessage`](super::AnyMessage) accepts
 /// every message.
 ///
+/// The appends of members are not checked, so a member with the wrong type can append a message at
+/// which consumers stop.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {
@@ -233,6 +236,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// [filter](OutputConsumerBuilder::with_key) by it. If the key exceeds 256 bytes, appends fail
     /// with [`KeyTooLong`](LogRefusal::KeyTooLong).
     ///
+    /// The backlog of a key occupies one worker, which receives the oldest deliverable message. If
+    /// a million messages wait, the other keys wait too, and a warning and `smalti inspect` name
+    /// the consumer group that causes it. [`blocking_key`](Self::blocking_key) finds the key, and
+    /// [`discard_waiting`](Self::discard_waiting) skips its backlog.
+    ///
     /// # Examples
     /// ```no_run
     /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
@@ -314,6 +322,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, A> Log<T, A> {
     /// two minutes by default, a repeated id appends nothing and returns the first offset. A
     /// request can therefore be retried at any node, also across failovers and restarts. The log
     /// compares neither the messages nor their [keys](Self::with_key). An id can have any length.
+    ///
+    /// If all members restart, the time since the last write does not count towards the window. A
+    /// full table of ids refuses new ones until the oldest id expires, but still recognizes
+    /// duplicates and accepts appends without an id. With a window of one hour, the log accepts 277
+    /// new ids per second.
     ///
     /// # Errors
     /// - [`TooManyIds`](LogRefusal::TooManyIds) if `id` is new, and the window already has a

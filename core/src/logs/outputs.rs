@@ -47,6 +47,9 @@ use crate::task::warn_limited;
 /// To skip the message instead, [start at](Start::Offset) the next offset, or use
 /// [`skip_undecodable`](Self::skip_undecodable).
 ///
+/// If the log is deleted, a connected consumer stops with [`Stopped::Deleted`]. A consumer that was
+/// disconnected stops with [`Stopped::OffsetsReused`] once the log is created again.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(log: smalti::logs::Log<String>) -> Result<(), smalti::Error> {
@@ -162,6 +165,10 @@ impl<E: Datum> OutputConsumerBuilder<E> {
     /// messages, so a consumer that resumes there does not scan them again. Between matches, the
     /// position can be 2 s old. [`Start::Last`] and [`ConsumerEvent::Lagged`] count all messages,
     /// including those with other keys.
+    ///
+    /// [`ConsumerEvent::Live`] reports that the scan has reached the end of the log, after which
+    /// [`try_recv`](Consumer::try_recv) returns the remaining matches. Keep receiving while you
+    /// wait for that event, because a full buffer pauses the scan.
     ///
     /// # Examples
     /// ```no_run

@@ -9,6 +9,18 @@ const CUSTOM: &str = "the message";
 
 /// The error returned if a value cannot be encoded. Its message names the type and the reason.
 ///
+/// Sending or writing one of these values fails without effect:
+///
+/// - `Some(None)`, `Some(())` and `Some(Value::Null)`, which would be decoded as `None`.
+/// - A value that the type's own `Deserialize` implementation rejects or changes.
+/// - A `u128` or `i128` inside `flatten`, `tag` or `untagged`, which serde does not support.
+/// - A value that is nested more than 128 levels deep.
+///
+/// In release builds, streams and calls check only the first eight messages of each handle for the
+/// last three cases. If a later message cannot be decoded, its receiver reports the error. If the
+/// state of a group contains such a value, its members log an error and do not compact the Raft log
+/// until the value is removed.
+///
 /// # Examples
 /// ```
 /// # mod smalti { pub use smalti_base::value as streams; }

@@ -42,6 +42,8 @@ pub struct ApplyContext<'a> {
     /// The time on the group's monotonic clock, which the leaders' wall clocks do not affect. Use
     /// it to measure durations. It does not advance while all members are down. It decreases only
     /// if a backup is restored, which also restores this clock.
+    ///
+    /// If all members are down at once, up to 30 s before the downtime do not count either.
     pub elapsed: Duration,
     /// The version of the application that the command requires, according to its writer. For a
     /// timer, it equals [`highest_required_version`](Self::highest_required_version).
@@ -89,6 +91,14 @@ impl ApplyContext<'_> {
     /// that of maps, sets and other sequences, so sort a `Vec` that you collect from a `HashMap`.
     /// Emit a new event or field only if
     /// [`highest_required_version`](Self::highest_required_version) permits it.
+    ///
+    /// Members compare the order of their events since the latest snapshot, about once per second.
+    /// A restarted member also compares its stored events, except for a sequence of more than
+    /// 65,535 elements and an event that reaches the size limit. The order within the events that
+    /// Smalti 0.1.0 has emitted is not compared. Each ordered sequence adds two bytes to the event.
+    ///
+    /// If members have already stored an unsorted `Vec`, sorting it changes their events too, so
+    /// emit it as a sorted `VecDeque` from then on.
     ///
     /// # Errors
     ///
@@ -188,6 +198,9 @@ impl ApplyContext<'_> {
     /// All members then call `StateMachine::on_timer` at the same log index. Timers fire in the
     /// order of their deadlines, and at most 4,096 fire at one entry. They fire late if the group
     /// has no leader.
+    ///
+    /// A timer never fires early, unless a monotonic clock runs too fast. Timers survive restarts,
+    /// and are part of snapshots and backups.
     ///
     /// # Errors
     ///

@@ -164,6 +164,10 @@ impl GroupAdmin {
     /// [observer](LeadershipPreference::Observer) gives up its vote and its leadership as soon as
     /// other members can take them.
     ///
+    /// A reluctant node still votes, and leads if no other node can. Smalti does not move a healthy
+    /// leader because of latency or load. If the voters are far apart, make the distant ones
+    /// reluctant, and transfer the leadership away from them.
+    ///
     /// # Errors
     /// Fails without effect if the handle is read-only, or if the group has stopped on this node.
     ///

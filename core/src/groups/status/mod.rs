@@ -104,6 +104,19 @@ pub struct GroupStatus {
     ///
     /// This is `None` again once a majority of the voters agrees with this node, and after a
     /// restart. Members compare their states only when they take a snapshot.
+    ///
+    /// Only members with the same version compare their states. Detection takes up to 16,384 log
+    /// entries by default, so an idle group compares nothing. A state above 1 MiB takes up to
+    /// 32,768 entries per MiB, which limits the cost of the comparison. A restarted member reports
+    /// nothing until the next comparison.
+    ///
+    /// Strings and byte strings are compared exactly, so do not store the JSON of a `HashMap` in
+    /// the state. The comparison misses these differences:
+    ///
+    /// - Another order of any collection, including a `Vec` or a tuple.
+    /// - An entry of a map whose value is `None` or `()`.
+    /// - State that the snapshot omits, or that is equal again at the next snapshot.
+    /// - Any difference in a custom [`Snapshot`](crate::groups::Snapshot) that is not canonical.
     pub diverged_at: Option<Index>,
     /// The reason why the node can neither join nor create the group, or why its generation is not
     /// confirmed or [was replaced](Waiting::CreatedAgain).
