@@ -661,7 +661,7 @@ fn messages_that_the_book_explains_exist() {
     }
 }
 
-/// The last cell of each row on the page of guarantees names the tests that check the guarantee.
+/// Each list item that does not begin in bold is a guarantee, and names its tests in a comment.
 #[test]
 fn every_guarantee_names_a_test_that_the_default_steps_run() {
     let read = |path| fs::read_to_string(root().join(path)).expect("the file should exist");
@@ -701,19 +701,19 @@ fn every_guarantee_names_a_test_that_the_default_steps_run() {
         };
         Some((has("#[test]") || has("#[tokio::test")) && is_default(step))
     };
-    let is_header = |line: &str| line == "| Guarantee | Test |" || line.starts_with("| ---");
-    let is_row = |line: &&str| line.starts_with('|') && !is_header(line);
-    let rows: Vec<&str> = page.lines().filter(is_row).collect();
-    assert!(rows.len() > 10, "the tables are missing");
-    for row in rows {
-        let cell = row.rsplit('|').nth(1).unwrap_or_default();
-        let tests = names(cell).map(|test| {
+    let items = page.split("\n- ").skip(1);
+    let items = items.filter_map(|rest| rest.split("\n\n").next());
+    let guarantees = Vec::from_iter(items.filter(|item| !item.starts_with("**")));
+    assert!(guarantees.len() > 10, "the guarantees are missing");
+    for guarantee in guarantees {
+        let (_, comment) = guarantee.split_once("<!--").unwrap_or_default();
+        let tests = names(comment).map(|test| {
             is_run(test).unwrap_or_else(|| panic!("a guarantee names {test}, which does not exist"))
         });
         let is_tested = Vec::from_iter(tests).contains(&true);
         assert!(
             is_tested,
-            "the default steps of .ci/run run no test of {row}"
+            "the default steps of .ci/run run no test of {guarantee}"
         );
     }
 }
