@@ -34,7 +34,8 @@ book() {
     if grep -E 'WARN|ERROR' "$LOGS/book"; then
         return 1
     fi
-    lychee --offline --include-fragments --no-progress --exclude-path 404.html docs/book ./*.md
+    lychee --offline --include-fragments --no-progress --exclude-path 404.html docs/book ./*.md \
+        sim-tests/*.md
 }
 
 # Evaluates the alerting rules against sample metrics.

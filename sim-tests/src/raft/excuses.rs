@@ -1,7 +1,7 @@
 //! The outcomes that the Raft scenarios permit although an application would notice them.
 //!
-//! The assumptions are those of the fault model in `docs/src/testing.md`, and the limits are listed
-//! in `docs/src/limits.md`. `docs/src/excuses.md` describes each excuse.
+//! The assumptions are those of the fault model in `sim-tests/README.md`, and the limits are listed
+//! in `docs/src/limits.md`. `sim-tests/EXCUSES.md` describes each excuse.
 
 use crate::Excuse;
 

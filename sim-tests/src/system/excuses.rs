@@ -1,6 +1,6 @@
 //! The reasons for which the checkers accept an outcome that an application would notice.
 //!
-//! `excuses.md` describes each excuse, and `testing.md` numbers the assumptions of the fault model.
+//! `EXCUSES.md` describes each excuse, and `README.md` numbers the assumptions of the fault model.
 
 use smalti_sim::reached;
 

@@ -3,7 +3,7 @@
 //! The contract knows only what an operator knows: the faults, the processes that have ended, and
 //! the results of readiness probes and alerts. It never consults the voters or the recoveries of a
 //! group, because a defect in those would then excuse its own consequences. The rules come from
-//! `guarantees.md` and from the table of tolerated failures in `deployment.md`:
+//! `guarantees.md` and from the fault model in `sim-tests/README.md`:
 //!
 //! - A server is *healthy* if it is ready and reports no group as unavailable.
 //! - A server has *failed* from the start of a fault until it is healthy after that fault. After a
