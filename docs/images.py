@@ -161,9 +161,10 @@ def failover():
     return sequence(
         ["A (leader)", "B", "C"],
         [
-            (0, 1, "heartbeat"),
+            (0, 1, "ping, every 250 ms"),
             (0, "crash"),
-            (1, "election timeout expires"),
+            (1, "failure detector suspects A"),
+            (2, "failure detector suspects A"),
             (1, 2, "pre-vote"),
             (2, 1, "granted"),
             (1, 2, "request a vote for the next term"),
@@ -171,9 +172,29 @@ def failover():
             (1, "B is the leader"),
             (1, 2, "replicate a no-op entry"),
             (2, 1, "retry pending commands"),
+            (1, 2, "replicate the commands"),
+            (2, 1, "acknowledge"),
             (1, "commit; each command is applied once"),
         ],
     )
+
+
+def recovery():
+    """Draws the questions that select the command for a group that cannot serve."""
+    rows = [
+        ("Does smalti inspect report a conflict?", "smalti group resolve", "loses the writes of one side"),
+        ("Can most voters return with their data?", "Restart or reconnect them", "loses nothing"),
+        ("Does any member still have the data?", "smalti group recover", "loses writes that only the lost nodes had"),
+        ("Do you have a backup?", "smalti group restore", "loses the writes since the backup"),
+    ]
+    parts = []
+    for i, (question, *action) in enumerate(rows):
+        y = 12 + 84 * i
+        parts += [box(15, y, 320, 52, BLUE, question), box(405, y, 300, 52, AMBER, *action)]
+        parts += [arrow(335, y + 26, 405, y + 26), text(368, y + 19, "yes")]
+        parts += [arrow(175, y + 52, 175, y + 84), text(185, y + 72, "no", "start")]
+    parts.append(box(15, 12 + 84 * len(rows), 320, 52, AMBER, "smalti group create", "starts empty"))
+    return svg(76 + 84 * len(rows), parts)
 
 
 def chart(title, table):
@@ -245,7 +266,7 @@ def soak():
 def main():
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(__doc__)
-    drawings = (overview, architecture, write, creation, failover, soak)
+    drawings = (overview, architecture, write, creation, failover, recovery, soak)
     images = {draw.__name__: draw() for draw in drawings}
     page = (SOURCE / "benchmarks.md").read_text()
     for title, name, table in re.findall(r"!\[(.*)\]\(images/(.*)\.svg\)\n\n((?:\|.*\n)+)", page):
