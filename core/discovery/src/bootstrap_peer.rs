@@ -21,6 +21,11 @@ use smalti_base::wire::{HostAddr, PeerAddr, parse_addresses};
 ///   address and proves the secret is accepted. Such a value has exactly one address.
 /// - `ID`, in which case the address is looked up using mDNS or the DHT.
 ///
+/// A host name is resolved at each dial. It may end with a dot, which skips the search list of the
+/// resolver. A node runs one lookup at a time for each name, and uses the answer even if it takes
+/// minutes. If a lookup takes longer than 2 s, a dial uses the name's previous answer, whereas the
+/// creation of a group waits for the new one.
+///
 /// # Examples
 /// ```
 /// # mod smalti { pub mod discovery { pub use smalti_discovery::*; } }

@@ -209,6 +209,14 @@ impl MetricsSnapshot {
     /// node makes it unready, such as a stalled disk or a stopped member. A lost quorum does not,
     /// but [`GroupMetrics::unavailable`] still reports it.
     ///
+    /// The startup ends with the first successful probe after the node has opened or hosted a
+    /// group, or after 60 s without one. Afterwards, a group without a handle affects readiness
+    /// only if it is hosted and has stopped, or if its disk is stalled. A node detects a stalled
+    /// disk only while it has something to write.
+    ///
+    /// The wait for the first peer prevents a rolling update from replacing every address in a
+    /// cached DNS answer.
+    ///
     /// The text is the body of `/readyz`. It has one line for each group that keeps the node from
     /// being ready, with the [reason](crate::groups::Unavailable) and the remedy.
     ///

@@ -158,7 +158,12 @@ impl NetworkBuilder {
     /// The default is `hostname:port` at a fixed port, and `hostname/address:port` at one of the
     /// [default ports](Self::with_addresses). The longer form also applies if the host name is
     /// `localhost`. A restarted process therefore has the name of its predecessor, unless its
-    /// address has changed or an earlier default port has become free.
+    /// host name, its address or its file name has changed. It also gets another name if an earlier
+    /// default port has become free, because another process of the same executable has stopped.
+    ///
+    /// Two machines can have equal default names, such as clones with a fixed port, or machines
+    /// with equal addresses behind different NATs. A group can then mistake a partition for a
+    /// restart, so set a name on such machines.
     ///
     /// A node has no default name if all default ports are taken, or if it listens on all
     /// interfaces of a machine that has neither a host name nor a network address.
@@ -263,7 +268,8 @@ impl NetworkBuilder {
     /// [generated](NetworkId::is_generated) network id. A protected node listens and searches only
     /// on loopback, and uses no relay. Its `build` fails if a listen, advertised or bootstrap
     /// address is not a loopback address or `localhost`, or if the DHT or relaying is enabled. The
-    /// [metrics server](Self::with_prometheus_addr) and simulated nodes are exempt.
+    /// [metrics server](Self::with_prometheus_addr), simulated nodes and the commands of the CLI
+    /// other than `smalti node` are exempt.
     pub const fn with_open_network(mut self) -> Self {
         self.is_open = true;
         self
@@ -277,8 +283,8 @@ impl NetworkBuilder {
     /// Without an address, or with port 0, the node takes the first free one of 64 consecutive
     /// *default ports* between 49152 and 65535. They are derived from the network id and the file
     /// name of the executable, so that a restarted process gets the same [name](Self::with_name).
-    /// The node takes any free port if all of them are taken, or if it does not use the default
-    /// name.
+    /// If all of them are taken, the node logs a warning and takes any free port. A node that does
+    /// not use the default name also takes any free port.
     pub fn with_addresses(mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         self.addresses = addresses.into_iter().collect();
         self
@@ -291,6 +297,9 @@ impl NetworkBuilder {
     /// address must be forwarded to the [listen address](Self::with_addresses), whose port may
     /// differ. Gossip, the DHT and [`Local::addr`](super::Local::addr) use these addresses, whereas
     /// mDNS still announces the interfaces.
+    ///
+    /// The node does not test the addresses, and can be ready although they are wrong. The errors
+    /// of calls and clients list the addresses that were tried.
     ///
     /// [`build`](Self::build) fails if there are more than 8 addresses, or if one of them has the
     /// port 0, or an unspecified, multicast or broadcast IP address.
@@ -366,7 +375,8 @@ impl NetworkBuilder {
     /// Sets the minimum number of bootstrap peers that must agree before this node creates a group.
     ///
     /// Use this option if a DNS name may resolve to only some of the nodes during the first start.
-    /// By default there is no minimum.
+    /// The minimum also applies afterwards, so with a value of 3, three nodes can create a group
+    /// only while all of them are running. By default there is no minimum.
     pub const fn with_bootstrap_expect(mut self, nodes: u32) -> Self {
         self.bootstrap_expect = Some(nodes);
         self
@@ -380,6 +390,10 @@ impl NetworkBuilder {
     ///
     /// A node without bootstrap peers searches for 2 s before it creates a group, so that nodes
     /// that start together create the same group. Use this method to isolate tests from each other.
+    ///
+    /// Any host in the local network can add records to the cache of the mDNS daemon, which holds
+    /// 10,000. If the cache is full, the node logs `restarting the mDNS daemon`, and starts a new
+    /// daemon after about 1 s. A restart does not affect connections.
     pub fn no_auto_bootstrap(mut self) -> Self {
         self.discovery = self.discovery.no_auto_bootstrap();
         self

@@ -138,12 +138,19 @@ pub(crate) enum Command {
     /// TOLERATES is the number of further voters that a group can lose. Lease holders are shown
     /// only if the command has the credentials of `smalti get`.
     ///
+    /// One cause is one problem, even if it affects many groups. A failed voter is listed as down
+    /// for as long as a group depends on it. Any other crashed node is listed until it restarts
+    /// under the same name, or for about five minutes.
+    ///
     /// Example: smalti inspect -n market -b "$NODE" --json
     Inspect(InspectArguments),
     /// Print the contents of a collection as JSON lines
     ///
     /// The command is a client, which does not join the group and fetches only the requested key.
     /// The read is linearizable. It requires the collection's secret and tickets, if any.
+    ///
+    /// Without a quorum, the command fails unless you pass --allow-stale. A member that has crashed
+    /// serves stale reads only after it has had a leader again.
     ///
     /// Example: smalti get prices bread -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
@@ -270,7 +277,9 @@ pub(crate) enum Command {
     Ticket(TicketArguments),
     /// Monitor a network in the browser
     ///
-    /// Prints the address of the page, and runs until Ctrl-C.
+    /// Prints the address of the page, and runs until Ctrl-C. The page shows the report of
+    /// `smalti inspect`, the rates and the replication lag of the last five minutes, and the events
+    /// since it was opened. If no node is reachable, it lists the nodes that it has last seen.
     ///
     /// Example: smalti dashboard -n market -b "$NODE" --http 127.0.0.1:8090
     Dashboard(DashboardArguments),
@@ -346,7 +355,11 @@ pub(crate) enum GroupCommand {
     /// Erase one node's copy of a group
     ///
     /// The effect is that of an empty disk, and no other node is notified. The node's member must
-    /// not be running, must be suspended, or must have lost its quorum.
+    /// not be running, must be suspended, or must have lost its quorum, which it detects after a
+    /// few seconds. A member that is waiting for the group and has no data continues to wait.
+    ///
+    /// The command erases the log, the snapshots and the messages, but no .backup files. If no node
+    /// runs the group, pass its full id.
     ///
     /// Example: smalti group forget map:orders market-2
     Forget {
@@ -408,7 +421,17 @@ pub(crate) enum GroupCommand {
     },
     /// Write the state and messages of one or all groups to a file
     ///
-    /// The group stays available during the backup.
+    /// The group stays available during the backup. If the member that sends the backup fails, the
+    /// backup of that group starts again at another member. A pipe has then received a partial
+    /// copy, which a restore skips.
+    ///
+    /// An unfinished file is named FILE.PID.partial, and a restore rejects a file without its end
+    /// marker.
+    ///
+    /// With --all, the command must save every group that a peer reports, and every durable group
+    /// that the bootstrap peers have registered. If a group is unreachable or refuses the
+    /// credentials, the command saves the others, names the missing ones in the file and in its
+    /// error, and exits with status 1.
     ///
     /// Example: smalti group backup log:orders orders.backup
     ///

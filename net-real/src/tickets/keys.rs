@@ -346,11 +346,14 @@ impl VerifyingKey {
     /// - PEM with any number of `PUBLIC KEY`, `RSA PUBLIC KEY` and `CERTIFICATE` sections. A
     ///   certificate only supplies its key: its signature and its validity period are not checked.
     ///   A certificate is omitted if it has issued another one in the file, or if it is marked as
-    ///   an authority and the file has another kind of key.
+    ///   an authority and the file has another kind of key. Self-signed certificates are often
+    ///   marked as authorities (`CA:TRUE`), so the key of an authority is trusted if its
+    ///   certificate is alone in the file.
     ///
     /// A key's type determines its algorithm: ES256 for P-256, ES384 for P-384, `EdDSA` for
     /// Ed25519, and RS256 for RSA. Keys for encryption are omitted, and other unusable keys are
-    /// omitted with a warning in the log.
+    /// omitted with a warning in the log. Examples are a key for PS256 or P-521, and a certificate
+    /// whose key usage excludes signatures.
     ///
     /// The file may have a byte order mark, and its line breaks may be CRLF, spaces or the two
     /// characters `\n`. Keys that are commented out with `#`, `;` or `//` are ignored.

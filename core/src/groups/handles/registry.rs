@@ -234,6 +234,8 @@ impl Groups {
     /// [`Stopped::Left`]. The node can then join the group as a new member, which a
     /// [host](crate::Network::host) does automatically. The call succeeds if the node has no copy,
     /// and a member that is waiting for the group continues to wait. It needs no free disk space.
+    /// On a full disk, it frees the files of the snapshot and of the messages immediately, and the
+    /// Raft log once the node can write again.
     ///
     /// # Errors
     /// - [`ErrorKind::FailedPrecondition`] if the member is running, is not suspended, and has not

@@ -240,7 +240,9 @@ impl Unavailable {
             Self::Stopped(_) => "fix the cause, then restart this node",
             Self::DiskStalled(_) => "check the disk of this node, or replace the node",
             // The message of a `Waiting` contains the specific remedy.
-            Self::Forming(_) => "if this persists, see \"Backup and recovery\" in the user guide",
+            Self::Forming(_) => {
+                "if this persists, see \"A group that is not created\" in the user guide"
+            }
             Self::QuorumLost(voters) if voters.is_empty() => "run `smalti group recover`",
             Self::QuorumLost(_) => {
                 "restart or reconnect the unreachable voters; if they are permanently lost or \
