@@ -5,11 +5,8 @@
     docs/images.py --check    fails if an image is out of date
 
 A chart is drawn from the table that follows its image in benchmarks.md, so both show the same data.
-The plot of the soak test is drawn from images/soak.csv, which `.ci/run soak` writes to target.
 """
 
-import csv
-import math
 import re
 import sys
 from html import escape
@@ -217,56 +214,10 @@ def chart(title, table):
     return svg(y, parts)
 
 
-def soak():
-    """Plots the samples of the soak test over time, with one panel for each measurement."""
-    samples = list(csv.DictReader((SOURCE / "images" / "soak.csv").read_text().splitlines()))
-    panels = [
-        ("Resident memory (MiB)", "memory_kib", 1024),
-        ("Data directory (MiB)", "disk_kib", 1024),
-        ("File descriptors", "descriptors", 1),
-        ("Threads", "threads", 1),
-        ("Median write latency (ms)", "p50_ms", 1),
-        ("Highest write latency (s)", "max_ms", 1000),
-    ]
-    nodes = [
-        ("1", "Node 1", SERIES[0]),
-        ("2", "Node 2, with guests", SERIES[2]),
-        ("3", "Node 3, with guests and restarts", SERIES[1]),
-    ]
-    minutes = int(samples[-1]["seconds"]) / 60
-    parts, x = [], 55
-    for _, name, color in nodes:
-        parts += [rect(x, 15, 12, 12, color), text(x + 18, 26, name, "start")]
-        x += 7 * len(name) + 42
-    for i, (title, column, unit) in enumerate(panels):
-        left, bottom, width, height = 55 + 350 * (i % 2), 180 + 175 * (i // 2), 280, 110
-        values = [(it, float(it[column]) / unit) for it in samples if it[column] != "NaN"]
-        largest = max(value for _, value in values)
-        magnitude = 10 ** math.floor(math.log10(largest))
-        top = next(it * magnitude for it in (1, 1.6, 2, 3, 4, 6, 8, 10) if it * magnitude >= largest)
-        parts.append(text(left, bottom - height - 12, title, "start", weight="bold"))
-        for share in (0, 0.5, 1):
-            y = bottom - height * share
-            parts.append(f'<path d="M{left} {y:g}h{width}" stroke="#cbd2d9"/>')
-            parts.append(text(left - 6, y + 5, f"{top * share:g}", "end", MUTED))
-        for minute in range(0, int(minutes) + 1, max(1, int(minutes) // 3)):
-            x = round(left + width * minute / minutes)
-            parts.append(text(x, bottom + 18, f"{minute} min", color=MUTED))
-        for node, _, color in reversed(nodes):
-            points = " ".join(
-                f"{left + width * int(it['seconds']) / 60 / minutes:.1f},"
-                f"{bottom - height * value / top:.1f}"
-                for it, value in values
-                if it["node"] == node
-            )
-            parts.append(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="1.5"/>')
-    return svg(562, parts)
-
-
 def main():
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(__doc__)
-    drawings = (overview, architecture, write, creation, failover, recovery, soak)
+    drawings = (overview, architecture, write, creation, failover, recovery)
     images = {draw.__name__: draw() for draw in drawings}
     page = (SOURCE / "benchmarks.md").read_text()
     for title, name, table in re.findall(r"!\[(.*)\]\(images/(.*)\.svg\)\n\n((?:\|.*\n)+)", page):

@@ -73,8 +73,7 @@ nemesis() {
     "$FAST/nemesis" --schedule availability --nodes 6
 }
 
-# Runs all features under faults, and fails if a resource keeps growing. To plot the samples, copy
-# target/soak.csv to docs/src/images and run docs/images.py.
+# Runs all features under faults, and fails if a resource keeps growing.
 soak() {
     programs
     "$FAST/nemesis" --schedule soak --nodes 3 --minutes "${SOAK_MINUTES:-60}" --samples target/soak.csv

@@ -1,5 +1,5 @@
 //! Measures the peak resident memory of a map's members, and checks it against the formula in the
-//! deployment chapter.
+//! book's page on sizing.
 //!
 //! `cargo bench -p smalti --bench memory [-- [MB] [structs] [small] [in-memory]]`
 //!
@@ -90,7 +90,7 @@ impl Options {
         self.megabytes * 1_000_000 / self.value_len
     }
 
-    /// Returns the memory limit in MB that the deployment chapter recommends.
+    /// Returns the memory limit in MB that the book's page on sizing recommends.
     fn limit(self) -> u64 {
         let encoded = self.megabytes;
         let copies = 1 + u64::from(self.has_structs);
