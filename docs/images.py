@@ -98,6 +98,25 @@ def overview():
     return svg(348, parts)
 
 
+def cluster():
+    parts = [
+        rect(12, 12, 500, 240, GREY, MUTED),
+        text(26, 34, "Members of one group", anchor="start", color=MUTED),
+        box(187, 46, 150, 70, BLUE, "Writer", "voter and leader", "bootstrap peer"),
+        box(26, 168, 148, 70, BLUE, "Writer", "voter", "bootstrap peer"),
+        box(188, 168, 148, 70, BLUE, "Writer", "voter", "bootstrap peer"),
+        box(350, 168, 148, 70, "white", "Reader", "replica", "no vote"),
+        box(598, 46, 110, 70, AMBER, "Client", "no replica", "no vote"),
+        arrow(215, 118, 110, 166),
+        arrow(262, 118, 262, 166),
+        arrow(309, 118, 414, 166),
+        text(410, 142, "Raft log"),
+        arrow(596, 81, 339, 81),
+        text(425, 73, "reads and writes"),
+    ]
+    return svg(264, parts)
+
+
 def architecture():
     protocols = ["discovery", "messaging", "consensus", "collections"]
     parts = [
@@ -217,7 +236,7 @@ def chart(title, table):
 def main():
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(__doc__)
-    drawings = (overview, architecture, write, creation, failover, recovery)
+    drawings = (overview, cluster, architecture, write, creation, failover, recovery)
     images = {draw.__name__: draw() for draw in drawings}
     page = (SOURCE / "benchmarks.md").read_text()
     for title, name, table in re.findall(r"!\[(.*)\]\(images/(.*)\.svg\)\n\n((?:\|.*\n)+)", page):
