@@ -61,16 +61,16 @@ third_party_crates() (
     cargo nextest run --target-dir "$target" the_service_runs
 )
 
-# Follows Getting started and the job queue tutorial, with the latest versions of the dependencies.
+# Follows Getting started and the two tutorials, with the latest versions of the dependencies.
 # The tests must reuse the protocol crates and the procedural macros of the first build.
 tutorial() (
     .ci/tutorial "$LOGS/tutorial"
     if prebuilt actionlint; then
-        actionlint "$LOGS/tutorial/shop/simulations.yml"
+        actionlint "$LOGS/tutorial/bank/simulations.yml"
     else
         echo "the book's workflow is not linted: this requires micromamba or actionlint"
     fi
-    export CARGO_TARGET_DIR=$LOGS/tutorial/shop/target SMALTI_REGRESSIONS=off
+    export CARGO_TARGET_DIR=$LOGS/tutorial/bank/target SMALTI_REGRESSIONS=off
     cd "$LOGS/tutorial/jobs"
     cargo add serde --features derive
     cargo build

@@ -15,7 +15,7 @@ mod getting_started {
         simulate(REPLICAS, async |network| {
             let orders = Orders::writer(network).await?;
             let write = async |number: u64| orders.append(number.to_string()).await;
-            with_writes(async { Ok(run(network).await?) }, write).await
+            with_writes(async { Ok(run(network, None).await?) }, write).await
         });
     }
 }
