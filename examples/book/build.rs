@@ -8,7 +8,7 @@ use std::path::PathBuf;
 const BOOK: &str = "../../docs/src";
 
 /// The pages whose loops are the tests of a simulation, and not code for production.
-const TESTS: [&str; 2] = ["linearizability", "tutorial"];
+const TESTS: [&str; 1] = ["tutorial"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={BOOK}");
