@@ -40,6 +40,10 @@ pub enum Stopped {
     #[error("{0}")]
     Failed(DisplayText),
     /// The group was deleted. Joining it again creates an empty group.
+    ///
+    /// The writes, strong reads and watches of open handles and clients end with this reason, and
+    /// local reads find an empty collection. The node stays ready. A client without a gateway
+    /// cannot tell a deletion from an outage until the group is created again.
     #[error("the group was deleted")]
     Deleted,
     /// The store failed.
