@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::nodes::{Trade, soon, trade};
 
 const LOOPBACK: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
-const DOCUMENTED: &str = include_str!("../../../docs/src/monitoring.md");
+const DOCUMENTED: &str = include_str!("../../../docs/src/metrics.md");
 const ALERTS: &str = include_str!("../../../docs/monitoring/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../docs/monitoring/dashboard.json");
 
