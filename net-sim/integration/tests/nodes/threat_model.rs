@@ -82,18 +82,18 @@ impl Party {
     fn named(name: &str) -> Self {
         match name {
             "Stranger" => Self::default(),
-            "Member" => Self {
+            "Insider" => Self {
                 has_secret: true,
                 ..Self::default()
             },
-            "Reader" => Self {
+            "Viewer" => Self {
                 has_group_key: true,
                 ticket_lifetime: Some(FOREVER),
-                ..Self::named("Member")
+                ..Self::named("Insider")
             },
             "Writer" => Self {
                 has_write_key: true,
-                ..Self::named("Reader")
+                ..Self::named("Viewer")
             },
             "Expired" => Self {
                 ticket_lifetime: Some(Duration::from_secs(10)),
@@ -101,7 +101,7 @@ impl Party {
             },
             "Operator" => Self {
                 is_operator: true,
-                ..Self::named("Member")
+                ..Self::named("Insider")
             },
             _ => panic!("the test does not know the party {name}"),
         }
@@ -454,16 +454,16 @@ fn permissions_of_each_party_match_threat_model() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 
-    // Each protocol must appear in the table in `SECURITY.md`. The table must allow an ordinary
-    // member if the protocol declares `Access::Network`, and must deny that member otherwise. With
+    // Each protocol must appear in the table in `SECURITY.md`. The table must allow an insider
+    // if the protocol declares `Access::Network`, and must deny that party otherwise. With
     // `Access::PerRequest`, it must do both.
-    let member = header.iter().position(|it| *it == "Member").unwrap();
+    let insider = header.iter().position(|it| *it == "Insider").unwrap();
     assert!(!protocols.is_empty());
     for (protocol, access) in protocols {
         let rows = rows
             .iter()
             .filter(|row| row[1].trim_matches('`') == protocol);
-        let allowed: BTreeSet<bool> = rows.map(|row| row[member] == "yes").collect();
+        let allowed: BTreeSet<bool> = rows.map(|row| row[insider] == "yes").collect();
         let expected = match access {
             Access::PerRequest => BTreeSet::from([false, true]),
             _ => BTreeSet::from([access == Access::Network]),
