@@ -38,6 +38,7 @@ pages! {
     SimulatedCrates "docs/src/simulated-crates.md"
     SimulatedServices "docs/src/simulated-services.md"
     Simulation "docs/src/simulation.md"
+    Sizing "docs/src/sizing.md"
     Streams "docs/src/streams.md"
     Tutorial "docs/src/tutorial.md"
     Types "docs/src/types.md"
