@@ -31,6 +31,14 @@ impl OnUnknownFields {
 /// integer `3` in an `f64`. The write had no effect, and fails again until the node is upgraded or
 /// the value is replaced. `CollectionConfig::drop_unknown_fields` permits such writes.
 ///
+/// The check also applies to a conditional removal. An unconditional write, such as `insert`, can
+/// replace or remove the value.
+///
+/// To let older nodes update values during an upgrade, make a new field an `Option` that stays
+/// `None`, or omit its default with `skip_serializing_if`. Add that attribute together with the
+/// field. A release that adds it to an existing field needs `drop_unknown_fields`, like one that
+/// removes a field or renames one with `alias`.
+///
 /// # Examples
 /// ```
 /// # mod smalti { pub mod collections { pub use smalti_collections::*; } }

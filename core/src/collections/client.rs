@@ -40,6 +40,10 @@ use crate::groups::{Gateway, Queried, QueryError, ReadMode};
 /// The gateway rejects a write with a key or a value that it cannot decode, with
 /// [`CommandError::Unencodable`](crate::groups::CommandError::Unencodable).
 ///
+/// A client cannot pop because the result would be the only copy of the item, and could be lost
+/// with the gateway. To distribute work to clients, use a [consumer
+/// group](crate::logs::Log::consumer_group).
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), smalti::Error> {

@@ -56,6 +56,9 @@ enum IfHeld {
 /// The requests of one handle run one after another. Dropping the last handle releases the leases
 /// in the background, and opening the set again waits for that release.
 ///
+/// A client of an in-memory set cannot acquire keys, but can list, watch and revoke leases. The
+/// storage setting of the members counts, and not that of the client.
+///
 /// # Examples
 /// ```no_run
 /// # async fn example(network: smalti::Network) -> Result<(), Box<dyn std::error::Error>> {

@@ -227,6 +227,8 @@ pub struct Config {
     /// I/O. The member then keeps sending heartbeats and votes, and other tasks keep running. Each
     /// batch of commands costs two more thread wake-ups, and queries wait for the running batch.
     /// Default: `false`.
+    ///
+    /// Without this setting, a member logs a warning if applying takes 250 ms or longer.
     pub blocking_apply: bool,
     /// The number of bytes that a group's task may decode or buffer without the help of another
     /// thread. Simulations lower it, so that small states use background jobs as large ones do.

@@ -87,6 +87,14 @@ pub trait StateMachine: Send + 'static {
     /// [rejected](crate::groups::CommandError::IncompatibleVersion) until all voters have that
     /// version. Once such a command is committed, a member with a lower version
     /// [stops](crate::groups::Stopped::IncompatibleVersion), and its stored data is unchanged.
+    ///
+    /// A member accepts a command or a state that it decodes only in part if a lower version has
+    /// written it. Otherwise, its replica would diverge, so an older member accepts an unknown
+    /// field only if that field is `None`, or omitted with `skip_serializing_if`.
+    ///
+    /// The simulator compares the states of the members that have the same version, so a simulated
+    /// rolling update detects a change of `apply` for which the version was not raised. If it was
+    /// raised, compare the results of the commands yourself.
     const VERSION: u32 = 0;
 
     /// Returns the lowest [version](Self::VERSION) that can apply `command`. The result must not
