@@ -44,5 +44,4 @@ pages! {
     Types "docs/src/types.md"
     UnitTests "docs/src/unit-tests.md"
     Upgrades "docs/src/upgrades.md"
-    Waiting "docs/src/waiting.md"
 }

@@ -240,7 +240,7 @@ mod groups {
 mod waiting {
     use crate::faults::{run, with_writes};
 
-    example!("waiting-report_leadership");
+    example!("errors-report_leadership");
 
     #[test]
     fn changes_of_the_leader_are_reported() {
