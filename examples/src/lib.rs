@@ -19,6 +19,7 @@ pages! {
     Collections "docs/src/collections.md"
     DynamicGroups "docs/src/dynamic-groups.md"
     Configuration "docs/src/configuration.md"
+    ConsumerGroups "docs/src/consumer-groups.md"
     Deployment "docs/src/deployment.md"
     Discovery "docs/src/discovery.md"
     Errors "docs/src/errors.md"

@@ -381,13 +381,13 @@ mod log_consumer {
 mod log_worker {
     use crate::faults::{durable, progress, run, with_writes};
 
-    example!("logs-work");
+    example!("consumer-groups-work");
 
     mod concurrent {
         use super::send_mail;
         use crate::faults::{durable, run, with_writes};
 
-        example!("logs-run_worker");
+        example!("consumer-groups-run_worker");
 
         #[test]
         fn several_workers_of_each_node_send_mails() {
