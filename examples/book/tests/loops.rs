@@ -215,24 +215,49 @@ mod controller {
     }
 }
 
-mod groups {
-    use crate::faults::{pause, progress, repeat, run};
+mod leader_task {
+    use smalti::groups::{ApplyContext, Serialized};
 
-    example!("groups-propose");
+    use crate::faults::run;
+
+    example!("state-machines-count_seconds");
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    enum Command {
+        Add(u64),
+    }
+
+    struct Counter(u64);
+
+    impl StateMachine for Counter {
+        type Command = Command;
+        type Output = u64;
+        type Query = ();
+        type QueryResult = ();
+        type Snapshot = Serialized<u64>;
+
+        fn signature(&self) -> smalti::UniqueId {
+            unique_id!("seconds")
+        }
+        fn apply(&mut self, Command::Add(seconds): Command, _: ApplyContext) -> u64 {
+            self.0 += seconds;
+            self.0
+        }
+        fn query(&self, (): ()) {}
+        fn snapshot(&self) -> Serialized<u64> {
+            Serialized(self.0)
+        }
+        fn restore(&mut self, Serialized(seconds): Serialized<u64>) {
+            self.0 = seconds;
+        }
+    }
 
     #[test]
     fn a_leader_proposes() {
         run(1, async |network| {
-            let group = network
-                .groups()
-                .with_key(GroupKey::named("leader"))
-                .join()
-                .await?;
-            let next = async || {
-                pause().await;
-                progress();
-            };
-            repeat(async || Ok(propose(&group, next).await?)).await
+            let group = network.groups().with_key(GroupKey::named("leader"));
+            let group = group.with_state_machine(Counter(0)).join().await?;
+            Ok(count_seconds(&group).await?)
         });
     }
 }
@@ -424,22 +449,15 @@ mod log_worker {
 }
 
 mod outputs {
-    use smalti::groups::Storage;
-
     use crate::faults::{REPLICAS, run, with_writes};
 
-    example!("logs-follow_blocks");
+    example!("state-machines-follow");
 
     #[test]
     fn every_consumer_receives_events() {
         run(REPLICAS, async |network| {
-            let group = network.groups().with_key(GroupKey::named("sequencer"));
-            let group = group
-                .with_state_machine(Sequencer(0))
-                .with_storage(Storage::Durable);
-            let group = group.join().await?;
-            let write = async |_| group.execute(Vec::new()).await;
-            with_writes(async { Ok(follow_blocks(network).await?) }, write).await
+            let write = super::outbox::emitter(network, "counter").await?;
+            with_writes(async { Ok(follow(network).await?) }, write).await
         });
     }
 }
@@ -578,7 +596,7 @@ mod outbox {
 
     use crate::faults::{REPLICAS, pause, progress, run, with_writes};
 
-    example!("pipelines-relay");
+    example!("state-machines-relay");
 
     #[test]
     fn every_relay_sends_mails() {
@@ -606,8 +624,11 @@ mod outbox {
     }
 
     /// Opens a group whose outputs are strings.
-    pub(super) async fn ledger(network: &Network) -> Result<impl AsyncFn(u64) + use<>> {
-        let group = network.groups().with_key(GroupKey::named("ledger"));
+    pub(super) async fn emitter(
+        network: &Network,
+        name: &str,
+    ) -> Result<impl AsyncFn(u64) + use<>> {
+        let group = network.groups().with_key(GroupKey::named(name));
         let group = group
             .with_state_machine(Shop::default())
             .with_storage(Storage::Durable);
@@ -648,7 +669,7 @@ mod export {
                     .await
                     .map_err(|it| it.to_string())?)
             };
-            with_writes(export, super::outbox::ledger(network).await?).await
+            with_writes(export, super::outbox::emitter(network, "ledger").await?).await
         });
     }
 }
