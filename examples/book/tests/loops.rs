@@ -498,7 +498,7 @@ mod ledger {
 
     use crate::faults::{durable, pause, progress, run, with_writes};
 
-    example!("pipelines-book");
+    example!("pipelines-work");
 
     async fn open(network: &Network) -> Result<(Log<Payment>, MapWriter<String, i64>), Error> {
         let log = Log::builder(network, "payments").with_config(durable());
