@@ -626,7 +626,7 @@ mod outbox {
     /// Opens a group whose outputs are strings.
     pub(super) async fn emitter(
         network: &Network,
-        name: &str,
+        name: &'static str,
     ) -> Result<impl AsyncFn(u64) + use<>> {
         let group = network.groups().with_key(GroupKey::named(name));
         let group = group
