@@ -270,8 +270,8 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> ConsumerGroupBuilder<T> {
 /// # Limits
 /// A consumer group receives no new messages while it has the
 /// [maximum](ConsumerGroupBuilder::with_max_pending) of pending messages, or 65,536 dead letters.
-/// It can exceed the latter, because the messages that are already pending or wait for their key
-/// can still become dead letters.
+/// The dead letters can exceed that number, because the messages that are already pending or wait
+/// for their key can still become dead letters.
 ///
 /// The consumer group stores a copy of each dead letter, which survives retention and is part of
 /// snapshots and backups. Once these copies exceed 64 MiB, or if the disks are full, dead letters

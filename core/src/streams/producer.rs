@@ -77,7 +77,7 @@ const SEND_BATCH_LEN: usize = 256;
 /// has all messages, or has unsubscribed. It has no timeout while the consumers read, and does not
 /// wait for a [stopped](ProducerBuilder::disconnect_lagging) one.
 ///
-/// It fails if a consumer may have missed a message at any time since it first subscribed. The
+/// `close` fails if a consumer may have missed a message at any time since it first subscribed. The
 /// error names the consumer's node and the cause, such as a lost connection, a disconnection, or a
 /// node that did not answer the new producer. The other consumers are drained nevertheless, and a
 /// loss that a history has repaired does not count. `close` can also fail although all messages
@@ -673,7 +673,7 @@ impl<D: Datum> ProducerBuilder<D> {
     /// | 40 MB go to a local consumer and over a slow link | Nothing is lost, and `close` waits |
     /// | 160 MB go to the same consumers | The remote one is disconnected, and `close` fails |
     /// | 160 MB go to one topic, and another topic is idle | Sending waits, and nothing is lost |
-    /// | The idle topic gets one message meanwhile | The busy topic's consumer can be disconnected |
+    /// | The idle topic then gets one message | The busy topic's consumer can be disconnected |
     /// | One of two consumers reads 1 of 2 MB/s | It is disconnected about once a minute |
     ///
     /// The producer logs a warning for each disconnection. The consumer reads the messages that it
