@@ -64,8 +64,8 @@ pub trait Datum: Send + Sized + 'static {
     /// Returns the digest that identifies the encoding.
     ///
     /// Both ends of a stream or a call must have the same digest, so change it whenever a custom
-    /// encoding changes. All serde types share one digest, because their messages describe
-    /// themselves.
+    /// encoding changes. Otherwise, a receiver may read wrong values without an error. All serde
+    /// types share one digest, because their messages describe themselves.
     fn schema() -> Digest;
 
     /// Returns the id of the default stream for this type.

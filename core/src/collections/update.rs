@@ -68,6 +68,9 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     /// `update` is called again with the current value. It must therefore have no side effects, and
     /// must not block.
     ///
+    /// An update is a loop of reads and conditional writes, so a later write of this handle can
+    /// overtake it. Await or drop the update first.
+    ///
     /// Different handles do not take turns. If other writers keep changing the key, a node that is
     /// farther from the leader than they are can lose every attempt.
     ///

@@ -43,7 +43,8 @@ use crate::runtime::BoxFuture;
 /// Members store the bytes that the producer has encoded, so `T` may differ between nodes. The
 /// gateway of a client rejects a message that its own `T` cannot decode, so upgrade the members
 /// before a client appends a new variant. A member with [`AnyMessage`](super::AnyMessage) accepts
-/// every message.
+/// every message. A rejected message uses no offset, id or sequence number, and the client's other
+/// messages are appended in order.
 ///
 /// The appends of members are not checked, so a member with the wrong type can append a message at
 /// which consumers stop.

@@ -124,9 +124,9 @@ impl<D: Datum> Producer<D> {
     /// 10 s. A call that has waited for 10 s logs a warning with the reason.
     ///
     /// The wait starts once the node has synced its catalog with a peer, or has failed to reach
-    /// one. A new node knows few others if that peer is stopping or has just started. If a consumer
-    /// needs the first messages, use [`online_when`](ProducerBuilder::online_when), a history or a
-    /// log.
+    /// one. A new node knows few others if all of its bootstrap peers are stopping, or have not
+    /// joined the network yet. If a consumer needs the first messages, use
+    /// [`online_when`](ProducerBuilder::online_when), a history or a log.
     ///
     /// The method has no timeout. Tasks that send to each other without reading can deadlock, so
     /// read in another task.
@@ -674,7 +674,9 @@ impl<D: Datum> ProducerBuilder<D> {
     /// | 160 MB go to the same consumers | The remote one is disconnected, and `close` fails |
     /// | 160 MB go to one topic, and another topic is idle | Sending waits, and nothing is lost |
     /// | The idle topic then gets one message | The busy topic's consumer can be disconnected |
-    /// | One of two consumers reads 1 of 2 MB/s | It is disconnected about once a minute |
+    ///
+    /// If the producer sends 2 MB/s and one of two consumers reads only 1 MB/s, that consumer is
+    /// disconnected about once a minute.
     ///
     /// The producer logs a warning for each disconnection. The consumer reads the messages that it
     /// has buffered, resubscribes and reports the gap. Until then, a slow consumer occupies up to
