@@ -5,11 +5,8 @@
     docs/images.py --check    fails if an image is out of date
 
 A chart is drawn from the table that follows its image in benchmarks.md, so both show the same data.
-The plot of the soak test is drawn from images/soak.csv, which `.ci/run soak` writes to target.
 """
 
-import csv
-import math
 import re
 import sys
 from html import escape
@@ -101,6 +98,25 @@ def overview():
     return svg(348, parts)
 
 
+def cluster():
+    parts = [
+        rect(12, 12, 500, 240, GREY, MUTED),
+        text(26, 34, "Members of one group", anchor="start", color=MUTED),
+        box(187, 46, 150, 70, BLUE, "Writer", "voter and leader", "bootstrap peer"),
+        box(26, 168, 148, 70, BLUE, "Writer", "voter", "bootstrap peer"),
+        box(188, 168, 148, 70, BLUE, "Writer", "voter", "bootstrap peer"),
+        box(350, 168, 148, 70, "white", "Reader", "replica", "no vote"),
+        box(598, 46, 110, 70, AMBER, "Client", "no replica", "no vote"),
+        arrow(215, 118, 110, 166),
+        arrow(262, 118, 262, 166),
+        arrow(309, 118, 414, 166),
+        text(410, 142, "Raft log"),
+        arrow(596, 81, 339, 81),
+        text(425, 73, "reads and writes"),
+    ]
+    return svg(264, parts)
+
+
 def architecture():
     protocols = ["discovery", "messaging", "consensus", "collections"]
     parts = [
@@ -161,9 +177,10 @@ def failover():
     return sequence(
         ["A (leader)", "B", "C"],
         [
-            (0, 1, "heartbeat"),
+            (0, 1, "ping, every 250 ms"),
             (0, "crash"),
-            (1, "election timeout expires"),
+            (1, "failure detector suspects A"),
+            (2, "failure detector suspects A"),
             (1, 2, "pre-vote"),
             (2, 1, "granted"),
             (1, 2, "request a vote for the next term"),
@@ -171,9 +188,29 @@ def failover():
             (1, "B is the leader"),
             (1, 2, "replicate a no-op entry"),
             (2, 1, "retry pending commands"),
+            (1, 2, "replicate the commands"),
+            (2, 1, "acknowledge"),
             (1, "commit; each command is applied once"),
         ],
     )
+
+
+def recovery():
+    """Draws the questions that select the command for a group that cannot serve."""
+    rows = [
+        ("Does smalti inspect report a conflict?", "smalti group resolve", "loses the writes of one side"),
+        ("Can most voters return with their data?", "Restart or reconnect them", "loses nothing"),
+        ("Does any member still have the data?", "smalti group recover", "loses writes that only the lost nodes had"),
+        ("Do you have a backup?", "smalti group restore", "loses the writes since the backup"),
+    ]
+    parts = []
+    for i, (question, *action) in enumerate(rows):
+        y = 12 + 84 * i
+        parts += [box(15, y, 320, 52, BLUE, question), box(405, y, 300, 52, AMBER, *action)]
+        parts += [arrow(335, y + 26, 405, y + 26), text(368, y + 19, "yes")]
+        parts += [arrow(175, y + 52, 175, y + 84), text(185, y + 72, "no", "start")]
+    parts.append(box(15, 12 + 84 * len(rows), 320, 52, AMBER, "smalti group create", "starts empty"))
+    return svg(76 + 84 * len(rows), parts)
 
 
 def chart(title, table):
@@ -196,56 +233,10 @@ def chart(title, table):
     return svg(y, parts)
 
 
-def soak():
-    """Plots the samples of the soak test over time, with one panel for each measurement."""
-    samples = list(csv.DictReader((SOURCE / "images" / "soak.csv").read_text().splitlines()))
-    panels = [
-        ("Resident memory (MiB)", "memory_kib", 1024),
-        ("Data directory (MiB)", "disk_kib", 1024),
-        ("File descriptors", "descriptors", 1),
-        ("Threads", "threads", 1),
-        ("Median write latency (ms)", "p50_ms", 1),
-        ("Highest write latency (s)", "max_ms", 1000),
-    ]
-    nodes = [
-        ("1", "Node 1", SERIES[0]),
-        ("2", "Node 2, with guests", SERIES[2]),
-        ("3", "Node 3, with guests and restarts", SERIES[1]),
-    ]
-    minutes = int(samples[-1]["seconds"]) / 60
-    parts, x = [], 55
-    for _, name, color in nodes:
-        parts += [rect(x, 15, 12, 12, color), text(x + 18, 26, name, "start")]
-        x += 7 * len(name) + 42
-    for i, (title, column, unit) in enumerate(panels):
-        left, bottom, width, height = 55 + 350 * (i % 2), 180 + 175 * (i // 2), 280, 110
-        values = [(it, float(it[column]) / unit) for it in samples if it[column] != "NaN"]
-        largest = max(value for _, value in values)
-        magnitude = 10 ** math.floor(math.log10(largest))
-        top = next(it * magnitude for it in (1, 1.6, 2, 3, 4, 6, 8, 10) if it * magnitude >= largest)
-        parts.append(text(left, bottom - height - 12, title, "start", weight="bold"))
-        for share in (0, 0.5, 1):
-            y = bottom - height * share
-            parts.append(f'<path d="M{left} {y:g}h{width}" stroke="#cbd2d9"/>')
-            parts.append(text(left - 6, y + 5, f"{top * share:g}", "end", MUTED))
-        for minute in range(0, int(minutes) + 1, max(1, int(minutes) // 3)):
-            x = round(left + width * minute / minutes)
-            parts.append(text(x, bottom + 18, f"{minute} min", color=MUTED))
-        for node, _, color in reversed(nodes):
-            points = " ".join(
-                f"{left + width * int(it['seconds']) / 60 / minutes:.1f},"
-                f"{bottom - height * value / top:.1f}"
-                for it, value in values
-                if it["node"] == node
-            )
-            parts.append(f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="1.5"/>')
-    return svg(562, parts)
-
-
 def main():
     if sys.argv[1:] not in ([], ["--check"]):
         sys.exit(__doc__)
-    drawings = (overview, architecture, write, creation, failover, soak)
+    drawings = (overview, cluster, architecture, write, creation, failover, recovery)
     images = {draw.__name__: draw() for draw in drawings}
     page = (SOURCE / "benchmarks.md").read_text()
     for title, name, table in re.findall(r"!\[(.*)\]\(images/(.*)\.svg\)\n\n((?:\|.*\n)+)", page):
