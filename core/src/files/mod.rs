@@ -30,6 +30,9 @@
 //! - **The files are local.** They are neither replicated nor backed up, and no
 //!   [name](Files#names) refers to a file of Smalti.
 //!
+//! On Windows, the node cannot sync a directory or measure the free space. The durability of names
+//! then depends on the file system, and the node's space is not protected.
+//!
 //! # Errors
 //! All operations return an [`io::Error`](std::io::Error) that names the file. Its kind is:
 //!
