@@ -268,16 +268,21 @@ async fn assert_failures_write_nothing<A>(map: &Writer<Prices, A>) {
         tx.insert("a".into(), 1);
         Err::<(), _>(refusal.clone())
     });
-    assert_eq!(refused.await.unwrap_err(), refusal);
+    assert_eq!(refused.await.expect_err("the body fails"), refusal);
 
     let ignored = map.transact(async |tx| {
         tx.insert("a".into(), 1);
         assert!(tx.range(.., 0).await?.is_empty() && tx.range("b".."a", 9).await?.is_empty());
         assert!(tx.range_rev(.., 9).await.is_err());
-        assert!(!tx.get("a").await.unwrap_err().is_retryable());
+        assert!(
+            !tx.get("a")
+                .await
+                .expect_err("the attempt has ended")
+                .is_retryable()
+        );
         Ok(())
     });
-    let error = ignored.await.unwrap_err();
+    let error = ignored.await.expect_err("a read fails");
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert!(
         error
@@ -296,7 +301,7 @@ async fn assert_failures_write_nothing<A>(map: &Writer<Prices, A>) {
         );
         tx.get("one more").await
     });
-    let error = greedy.await.unwrap_err();
+    let error = greedy.await.expect_err("a read fails");
     assert_eq!(error.kind(), ErrorKind::InvalidInput);
     assert!(error.to_string().contains("maximum of 1024"), "{error}");
 }
