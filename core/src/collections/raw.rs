@@ -21,6 +21,13 @@ use super::error::WriteError;
 use super::watch::Watch;
 use crate::groups::{CommandError, Executed, Gateway, GroupAccess, Queried, QueryError, ReadMode};
 
+/// The kinds of collections that accept an [`EncodedWrite`].
+const WRITABLE: &[CollectionKind] = &[
+    CollectionKind::Map,
+    CollectionKind::Set,
+    CollectionKind::Cell,
+];
+
 /// A [client](super::CollectionClient) for tools that do not know the types of a collection.
 ///
 /// Its keys and values are encoded as MessagePack. The keys of a `Vec` are its indexes. Its methods
@@ -108,6 +115,18 @@ impl RawClient {
             .version)
     }
 
+    /// Applies `writes` to a map, a set or a cell atomically and in order.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`insert`](Self::insert).
+    pub async fn commit(&self, writes: &[EncodedWrite]) -> Result<Version, WriteError<()>> {
+        let mut operations = self.operations(WRITABLE)?;
+        for write in writes {
+            operations.push(write);
+        }
+        Ok(self.access.commit("write", operations).await?.version)
+    }
+
     /// Removes a key from a map or a set, or the value from a cell, and returns whether it was
     /// present.
     ///
@@ -139,8 +158,16 @@ impl RawClient {
         &self,
         write: EncodedWrite,
     ) -> Result<Executed<L::Output>, WriteError<()>> {
-        use CollectionKind::{Cell, Map, Set};
-        self.submit::<L>(&[Map, Set, Cell], write).await
+        self.submit::<L>(WRITABLE, write).await
+    }
+
+    /// Returns an empty list for the operations of these `kinds` of collections.
+    fn operations(&self, kinds: &[CollectionKind]) -> Result<Operations, WriteError<()>> {
+        // The numbers of the operations have other meanings in the other kinds.
+        if !kinds.contains(&self.kind) {
+            return Err(CommandError::Refused(Batch::of(Operations::default())).into());
+        }
+        Ok(Operations::default())
     }
 
     /// Submits an operation of these `kinds` of collections.
@@ -149,11 +176,7 @@ impl RawClient {
         kinds: &[CollectionKind],
         operation: impl Encode,
     ) -> Result<Executed<L::Output>, WriteError<()>> {
-        let mut batch = Batch::<super::Cell<()>>::of(Operations::default());
-        // The numbers of the operations have other meanings in the other kinds.
-        if !kinds.contains(&self.kind) {
-            return Err(CommandError::Refused(Batch::of(batch.operations)).into());
-        }
+        let mut batch = Batch::<super::Cell<()>>::of(self.operations(kinds)?);
         let index = batch.push::<L>(&operation);
         let Executed { version, output } = self.access.commit("write", batch.operations).await?;
         let output = output.get(&index).map_err(CommandError::Undecodable)?;

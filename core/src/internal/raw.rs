@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use smalti_base::time::Duration;
-pub use smalti_collections::remote::{EncodedRange, RowQuery};
+pub use smalti_collections::log::split_key;
+pub use smalti_collections::remote::{EncodedRange, EncodedWrite, RowQuery};
 pub use smalti_collections::{ChangeKind, Row};
 
 use crate::admin::GroupReport;
@@ -72,6 +73,17 @@ pub fn outputs<E: Datum>(network: &Network, gateway: &Gateway) -> OutputConsumer
     let credentials = gateway.credentials().clone();
     let name = groups.table().name_of(credentials.group());
     OutputConsumerBuilder::new(Ok((groups, name, credentials)))
+}
+
+/// Like [`outputs`], but each message of a log starts with its key, which [`split_key`] separates.
+/// That does not apply with a filter, because the member then removes the keys.
+pub fn outputs_with_keys(
+    network: &Network,
+    gateway: &Gateway,
+) -> OutputConsumerBuilder<EncodedMessage> {
+    let mut builder = outputs(network, gateway);
+    builder.retains_keys = true;
+    builder
 }
 
 /// Returns the offset at the position of a log's consumer, or `None` before its first subscription.

@@ -70,6 +70,8 @@ pub struct OutputConsumerBuilder<E> {
     /// Whether the events are the messages of a log, which can have keys.
     is_log: bool,
     filter: Option<KeyFilter>,
+    /// See [`outputs_with_keys`](crate::internal::raw::outputs_with_keys).
+    pub(crate) retains_keys: bool,
     message: PhantomData<fn() -> E>,
 }
 
@@ -125,6 +127,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             skips_undecodable: false,
             is_log: true,
             filter: None,
+            retains_keys: false,
             message: PhantomData,
         }
     }
@@ -268,6 +271,7 @@ impl<E: Datum> OutputConsumerBuilder<E> {
             feed,
             name,
             is_subscribed: false,
+            retains_keys: self.retains_keys,
             _slot: slot,
         };
         worker.spawn();
@@ -289,22 +293,23 @@ const fn to_producer_position(position: EventPosition) -> ProducerPosition {
     }
 }
 
-fn to_segment(batch: &EventBatch) -> Segment {
+fn to_segment(batch: &EventBatch, retains_keys: bool) -> Segment {
     let header = Header {
         first: batch.first,
         count: batch.count,
         at: batch.time.wall,
     };
     // Only the messages of a log are opaque, and can have keys.
-    let has_keys =
-        batch.digests.is_opaque && batch.iter().any(|(_, it)| split_key(&it).0.is_some());
+    let strips_keys = !retains_keys
+        && batch.digests.is_opaque
+        && batch.iter().any(|(_, it)| split_key(&it).0.is_some());
     let mut stripped = Vec::new();
-    for (_, event) in batch.iter().take_while(|_| has_keys) {
+    for (_, event) in batch.iter().take_while(|_| strips_keys) {
         let (_, message) = split_key(&event);
         stripped.extend((message.len() as u32).to_le_bytes());
         stripped.extend_from_slice(message);
     }
-    let messages = if has_keys {
+    let messages = if strips_keys {
         &stripped[..]
     } else {
         &batch.bytes
@@ -334,6 +339,7 @@ struct OutputWorker {
     /// The group's name in logs.
     name: Name,
     is_subscribed: bool,
+    retains_keys: bool,
     _slot: OwnedSemaphorePermit,
 }
 
@@ -388,7 +394,7 @@ impl OutputWorker {
                 self.feed.set_source(Some(peer));
                 return self.feed.emit(ConsumerEvent::Subscribed { peer });
             }
-            FollowStep::Events(batch) => (batch.position(), to_segment(&batch)),
+            FollowStep::Events(batch) => (batch.position(), to_segment(&batch, self.retains_keys)),
             FollowStep::Filtered(events) => return self.push_filtered(peer, events).await,
             FollowStep::Missed(messages, position) => {
                 let tasks = self.feed.tasks();
