@@ -99,8 +99,10 @@ impl<'a> Admin<'a> {
     /// [holds events](crate::groups::ApplyContext::retain_from), as an outbox does, **the events
     /// after the backup are erased**, and no later restore returns them. Otherwise, they remain.
     /// Offsets are never reused, and consumers report the erased events as missed. A lagging member
-    /// serves them until it has applied the restore. Restoring such a state without its events
-    /// raises the group to rules release 4, which prevents a rollback to Smalti 0.1.0.
+    /// serves them until it has applied the restore. A running consumer still returns the events
+    /// that it has already received, so stop the relay of an outbox first. Restoring such a state
+    /// without its events raises the group to rules release 4, which prevents a rollback to Smalti
+    /// 0.1.0.
     ///
     /// If the node is waiting for a group that no longer exists, the restore
     /// [creates](Self::create) the group. No member becomes ready before the backup is in place.

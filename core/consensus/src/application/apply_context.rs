@@ -179,7 +179,8 @@ impl ApplyContext<'_> {
     /// lifts this restriction. Events that were already removed do not return.
     ///
     /// If a backup is taken while this restriction applies, restoring it erases the events that
-    /// were emitted after it. An outbox therefore does not send the events of undone commands.
+    /// were emitted after it. A relay that starts afterwards therefore does not send the events of
+    /// undone commands. Stop a running one first, because it may already have received them.
     ///
     /// # Examples
     ///

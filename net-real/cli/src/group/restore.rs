@@ -339,7 +339,12 @@ async fn plan(
         (leader, _) => leader,
     };
     let peer = peer.map_err(Failure::Impossible)?;
-    let events = own_events(group, peer, info)?;
+    // An interrupted restore continues with the events of the backup.
+    let events = if is_restoring {
+        None
+    } else {
+        own_events(group, peer, info)?
+    };
     print_line(&effect(&name, info, observer.wall(), events))?;
     if info.group() != group.id {
         print_line(
@@ -381,8 +386,8 @@ async fn send(
     ))
 }
 
-/// Returns the offsets of the retained events, if the group is a state machine that has emitted
-/// any. Fails if `peer` would not erase the events after the backup, although it must.
+/// Returns the offsets of the retained events, if the group is a state machine that receives none
+/// from the backup. Fails if `peer` would not erase the events after the backup, although it must.
 fn own_events(
     group: &Group,
     peer: PeerId,
@@ -403,11 +408,12 @@ fn own_events(
             peer.short()
         )));
     }
-    Ok(report.map(|it| it.events.clone()).filter(|it| it.end > 0))
+    let events = report.map(|it| it.events.clone());
+    Ok(events.filter(|it| it.end > 0 || info.events().is_empty()))
 }
 
 /// Describes the effect of a restore for the operator. `events` are the group's
-/// [own events](own_events), because of which it receives only the state.
+/// [own events](own_events), if it receives only the state.
 fn effect(name: &Name, info: &BackupInfo, now: WallTime, events: Option<Range<u64>>) -> String {
     let of = info.name();
     let age = human_duration(now.since(info.created_at()));
@@ -424,6 +430,9 @@ fn effect(name: &Name, info: &BackupInfo, now: WallTime, events: Option<Range<u6
 /// Describes in further lines whether the group's `events` after the backup remain.
 fn effect_on_events(events: Range<u64>, info: &BackupInfo) -> String {
     let Some(first) = info.erases_events_from() else {
+        if events.is_empty() {
+            return String::new();
+        }
         return format!(
             "\nThe events at offsets {events:?} remain, including those of the lost writes, \
              because the backup has no hold (`retain_from`)."
@@ -437,7 +446,8 @@ fn effect_on_events(events: Range<u64>, info: &BackupInfo) -> String {
     };
     format!(
         "\n{erased} will be ERASED.\nNo restore returns them, and the `.backup` file that a \
-         durable member writes first has no events.\nThe group then uses rules release 4, so its \
+         durable member writes first has no events.\nA running consumer may already have received \
+         them, so stop the relay of an outbox first.\nThe group then uses rules release 4, so its \
          members can no longer be rolled back to Smalti 0.1.0."
     )
 }
