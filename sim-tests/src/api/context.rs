@@ -304,8 +304,9 @@ impl Journal {
 
     /// Returns the time after `fault` in which a bootstrap peer without a table creates no group.
     fn creation_delay(&self, fault: &FaultRecord) -> Duration {
-        // A peer stores its table only once a node has used it.
-        let was_used = self.handles.iter().any(|it| it.online < fault.period.from);
+        // A peer stores its table only once a node has used it. All nodes open a counter first.
+        let was_used = self.setup.subject == Subject::Machine
+            || self.handles.iter().any(|it| it.online < fault.period.from);
         if self.restarts_bootstrap_peer(fault) && (self.setup.is_diskless || !was_used) {
             BOOTSTRAP_WAIT
         } else {

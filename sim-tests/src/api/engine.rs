@@ -265,7 +265,7 @@ impl Script {
             Subject::Stream => self.finish_stream(&running).await,
             Subject::Functions => self.finish_functions(&running).await,
             Subject::Log => self.finish_log(&running).await,
-            Subject::Machine => self.finish_counter(&running).await,
+            Subject::Machine => self.finish_counter(world.seed, &running).await,
             _ => self.finish(world.seed, &running).await,
         }
     }

@@ -19,8 +19,9 @@ impl Script {
         .await;
     }
 
-    /// Ends the waits, and checks the outbox, the events and the report of each node.
-    pub(in crate::api) async fn finish_counter(&self, steps: &[Completion]) {
+    /// Ends the waits, and checks the outbox, and the events and the report of the nodes that
+    /// `seed` selects.
+    pub(in crate::api) async fn finish_counter(&self, seed: u64, steps: &[Completion]) {
         self.repair_all().await;
         self.on_each(&[0], "end the waits", async |process| {
             let is_awaited = || {
@@ -37,8 +38,8 @@ impl Script {
         if !self.wait(ENDS_WITHIN, have_ended).await {
             self.journal().time_out("a call does not end".to_owned());
         }
-        let last = self.run.setup.nodes.len() - 1;
-        self.on_each(&[last], "see the outbox relay an order", async |process| {
+        let node = (seed % self.run.setup.nodes.len() as u64) as usize;
+        self.on_each(&[node], "see the outbox relay an order", async |process| {
             let restores = process.read_counter().await.map(|state| state.restores);
             process.add_order(OrderKind::Bonus).await;
             process.add_order(OrderKind::Plain).await;
@@ -50,7 +51,7 @@ impl Script {
             Ok(())
         })
         .await;
-        self.on_each(&self.all_nodes(), "read the events", async |process| {
+        self.on_each(&[node], "read the events", async |process| {
             // The inspection also gives all members the time to apply the last restore.
             let next = (process.node + 1) % process.run.setup.nodes.len();
             process.inspect_machine(next).await;

@@ -80,10 +80,11 @@ impl AppProcess {
         let mut events = self.checked(async { built }).await?;
         let mut skipped = Vec::new();
         loop {
-            // An erased event at the end would arrive after the expected ones.
             let limit = match before.first_event(next) {
                 Some(_) => self.journal().response_limit(),
-                None => self.propagation(),
+                // An erased event at the end would arrive after the expected ones.
+                None if next < before.end() => self.propagation(),
+                None => break,
             };
             let Some(offset) = timeout(limit, self.receive_event(&mut events, started)).await
             else {

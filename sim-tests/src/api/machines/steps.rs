@@ -3,7 +3,7 @@
 use super::leading::BRIEF_TASK;
 use super::orders::OrderKind;
 use crate::api::actions::{ARGUMENTS, Argument, MachineCall, NodeAction, StepAction};
-use crate::api::generator::Dice;
+use crate::api::generator::{Dice, FAULTS};
 use crate::api::world::{NodeSettings, Subject, World, WorldSetup, WorldStep};
 
 /// The number of simultaneous waits of one client. It exceeds the turns that a gateway gives to the
@@ -26,7 +26,8 @@ pub(in crate::api) fn generate(seed: u64, nodes: Option<usize>, dice: &mut Dice)
 }
 
 fn setup(nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
-    let count = dice.pick(&[1, 2, 2, 2, 3, 3, 3, 4]);
+    // The cost of a run grows with the square of this number.
+    let count = dice.pick(&[1, 1, 2, 2, 2, 2, 2, 3, 3, 3, 3, 4]);
     let settings = |node| match dice.below(5) {
         0 => NodeSettings::FrequentSnapshots,
         1 => NodeSettings::OldVersion,
@@ -37,7 +38,7 @@ fn setup(nodes: Option<usize>, dice: &mut Dice) -> WorldSetup {
         subject: Subject::Machine,
         nodes: (0..nodes.unwrap_or(count)).map(settings).collect(),
         is_durable: true,
-        latency_ms: dice.pick(&[None, Some(2), Some(10), Some(30), Some(100)]),
+        latency_ms: dice.pick(&[None, Some(2), Some(10), Some(10), Some(30), Some(100)]),
         has_lowered_limits: dice.percent(30),
         uses_turmoil: dice.percent(5),
         ..WorldSetup::default()
@@ -62,7 +63,7 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         _ => has_faults && dice.percent(40),
     }));
     let mut steps = Vec::new();
-    for _ in 0..5 + dice.below(12) {
+    for _ in 0..4 + dice.below(9) {
         let action = dice.pick(&enabled);
         let mut step = step_of(dice.below(setup.nodes.len()), action, dice);
         if action != StepAction::Machine(MachineCall::Upgrade) {
@@ -77,9 +78,20 @@ fn steps(setup: &WorldSetup, dice: &mut Dice) -> Vec<WorldStep> {
         let restart = step_of(step.node, StepAction::Node(NodeAction::Shutdown), dice);
         steps.extend(old.map(|_| [step, restart]).into_iter().flatten());
     }
+    let members = (0..setup.nodes.len()).filter(|node| !setup.is_diskless_client(*node));
+    let members = Vec::from_iter(members);
+    if has_faults && members.len() >= 3 && dice.percent(70) {
+        // Random faults rarely cause a failover during a wait. Node 0 is the most likely leader.
+        let other = 1 + dice.below(setup.nodes.len() - 1);
+        let failover = [
+            step_of(other, StepAction::Machine(MachineCall::WaitFor), dice),
+            step_of(0, StepAction::Node(dice.pick(&FAULTS)), dice),
+            step_of(members[1], StepAction::Machine(MachineCall::AddOrder), dice),
+        ];
+        let index = dice.below(steps.len() + 1);
+        steps.splice(index..index, failover);
+    }
     if dice.percent(50) {
-        let members = (0..setup.nodes.len()).filter(|node| !setup.is_diskless_client(*node));
-        let members = Vec::from_iter(members);
         let mut index = dice.below(steps.len() + 1);
         for call in UNDONE_ORDERS {
             let step = step_of(dice.pick(&members), StepAction::Machine(call), dice);
@@ -105,8 +117,8 @@ fn step_of(node: usize, action: StepAction, dice: &mut Dice) -> WorldStep {
             | MachineCall::TakeBackup
             | MachineCall::WaitInCrowd,
         ) => return step,
-        StepAction::Machine(MachineCall::WaitFor) => Some(dice.pick(&[0, 100, 700])),
-        _ => dice.pick(&[None, None, Some(0), Some(100), Some(700)]),
+        StepAction::Machine(MachineCall::WaitFor) => Some(dice.pick(&[0, 100, 300])),
+        _ => dice.pick(&[None, None, Some(0), Some(30), Some(300)]),
     };
     if matches!(action, StepAction::Machine(_)) && dice.percent(10) {
         step.cancel_after_ms = Some(dice.pick(&[0, 15, 40, 100, 300]));

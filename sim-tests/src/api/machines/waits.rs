@@ -66,7 +66,8 @@ impl AppProcess {
         let client = self.counter_client().await;
         let wait = |_| Box::pin(client.wait_for((), self.observing(|_| false)));
         let query = async {
-            sleep(self.propagation()).await;
+            // Each wait first makes a strong query.
+            sleep(4 * self.run.setup.longest_round_trip()).await;
             self.check_query(client.query((), Consistency::Strong))
                 .await;
         };
