@@ -354,7 +354,9 @@ fn describe_map_call(call: MapCall, argument: Argument) -> String {
         MapCall::Select => format!("range_rev(keys, {})", argument.row_limit()),
         MapCall::Transact | MapCall::TransactRange => {
             let bodies = TransactionBody::all_of(call, argument);
-            format!("transact(body), concurrently for each of {bodies:?}")
+            let on_client = TransactionBody::requires_client(call, argument);
+            let target = if on_client { " on a client" } else { "" };
+            format!("transact(body){target}, concurrently for each of {bodies:?}")
         }
         MapCall::LocalRead => "view()".to_owned(),
         MapCall::Watch => "watch(last_read), next_until(new_read), next()".to_owned(),

@@ -13,9 +13,10 @@ use smalti::collections::{
 use smalti_sim::timeout;
 
 use super::model::{Insertion, KEYS, KeyOperation, MapContents, MapRow, MapState, PAIR};
+use super::transactions::TransactionBody;
 use crate::api::actions::{Argument, MapCall};
-use crate::api::handles::{AppHandle, HandleNeed, TypedHandle};
-use crate::api::journal::{CallRecord, Journal, Method};
+use crate::api::handles::{AppHandle, HandleNeed, OpenRequest, TypedHandle};
+use crate::api::journal::{CallRecord, HandleRole, Journal, Method};
 use crate::api::process::AppProcess;
 
 /// The only key that has a TTL, so that an expiry explains no loss of another key.
@@ -122,7 +123,11 @@ impl AppProcess {
             MapCall::LocalRead => HandleNeed::Member,
             _ => HandleNeed::WriterOrClient,
         };
-        let handle = self.select(argument, need).await?;
+        let mut handle = self.select(argument, need).await?;
+        if handle.is_writer() && TransactionBody::requires_client(call, argument) {
+            handle = self.open(OpenRequest::of(HandleRole::Client)).await?;
+            self.forget(&handle);
+        }
         self.call_map_with(&handle, call, argument).await
     }
 

@@ -51,9 +51,17 @@ impl TransactionBody {
             &[Payment],
             &[Payment, Payment],
             &[Audit, Payment],
-            &[Audit, AbortedPayment],
+            &[Audit, Payment, AbortedPayment],
             &[Replacement, Replacement],
         ])
+    }
+
+    /// Returns whether a step opens a client if it has selected a member. Only a client validates
+    /// its earlier reads, and few steps would otherwise run an audit on one.
+    pub(in crate::api) fn requires_client(call: MapCall, argument: Argument) -> bool {
+        call == MapCall::Transact
+            && argument.key() == 1
+            && Self::all_of(call, argument).contains(&Self::Audit)
     }
 }
 
