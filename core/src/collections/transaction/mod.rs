@@ -16,7 +16,7 @@ use smalti_collections::transaction::PendingWrite;
 use smalti_collections::{AnyKey, AnyValue, Collection, Key, Value};
 
 use self::retries::TransactionRetries;
-use self::running::{AttemptFailure, RunningAttempt, SharedAttempt};
+use self::running::{AttemptFailure, AttemptGuard, SharedAttempt};
 use super::handle::Writer;
 use super::keys::{KeyBounds, erased};
 use super::kinds::Map;
@@ -89,7 +89,7 @@ impl<K: Key, V: Value, A> Writer<Map<K, V>, A> {
     ) -> Result<Queried<T>, Error> {
         let mut retries = TransactionRetries::new(&self.access.access.commands);
         loop {
-            let attempt = RunningAttempt::new(self.access.clone(), Map::<K, V>::empty);
+            let attempt = AttemptGuard::new(self.access.clone(), Map::<K, V>::empty);
             let transaction = Transaction {
                 attempt: attempt.share(),
                 types: PhantomData,

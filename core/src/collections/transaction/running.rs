@@ -222,9 +222,9 @@ impl SharedAttempt {
 
 /// An attempt whose body is running. Dropping it discards the attempt, so that a transaction which
 /// outlives its body retains neither a view nor a handle.
-pub(super) struct RunningAttempt(SharedAttempt);
+pub(super) struct AttemptGuard(SharedAttempt);
 
-impl RunningAttempt {
+impl AttemptGuard {
     pub(super) fn new(access: Arc<CollectionAccess>, empty: fn() -> Box<dyn Contents>) -> Self {
         let open = Box::new(OpenAttempt {
             access,
@@ -280,7 +280,7 @@ impl RunningAttempt {
     }
 }
 
-impl Drop for RunningAttempt {
+impl Drop for AttemptGuard {
     fn drop(&mut self) {
         let mut state = self.0.lock();
         if !matches!(*state, AttemptState::Closed) {
