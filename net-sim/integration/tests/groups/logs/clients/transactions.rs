@@ -4,7 +4,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 
 use futures_util::FutureExt;
@@ -375,7 +374,6 @@ fn a_transaction_that_outlives_its_body_neither_reads_nor_writes() {
         assert_eq!(committed.version, None);
         let error = committed.get("a").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::FailedPrecondition);
-        assert!(catch_unwind(AssertUnwindSafe(|| committed.insert("a".into(), 1))).is_err());
 
         let escaped = RefCell::new(None);
         let cancelled = member.transact(async |tx| {
@@ -387,6 +385,17 @@ fn a_transaction_that_outlives_its_body_neither_reads_nor_writes() {
         tx.insert("a".into(), 1);
         assert!(tx.get("a").await.is_err());
         assert!(member.strong().await?.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic(expected = "written after its body had returned")]
+fn a_write_after_the_commit_is_not_lost_silently() {
+    run(1, async |cluster| {
+        let (member, _client) = open_on_one(cluster).await?;
+        let committed = member.transact(async |tx| Ok(tx)).await?;
+        committed.insert("a".into(), 1);
         Ok(())
     });
 }
