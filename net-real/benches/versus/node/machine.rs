@@ -1,5 +1,7 @@
 //! A state machine whose commands and results have any size, and the operations on it.
 
+use std::time::Duration;
+
 use futures_util::future::{TryFutureExt, try_join};
 use serde::{Deserialize, Serialize};
 use smalti::groups::{
@@ -9,7 +11,6 @@ use smalti::{Error, Group, GroupKey, Network, PeerId, UniqueId, unique_id};
 
 use super::NAME;
 use crate::Result;
-use crate::connection::RETRY_DELAY;
 use crate::operation::MachineOperation;
 use crate::values::{SMALL_LEN, unix_nanos};
 
@@ -110,11 +111,11 @@ pub(super) async fn on_leader(
     match operation {
         MachineOperation::WhileLeader => group.while_leader(async |_| ()).await?,
         MachineOperation::RegainLeadership => {
-            group.transfer_leadership(None).await?;
+            transfer_leadership(group, None).await;
             group.when().is_leader().await?;
         }
         MachineOperation::RestartWhileLeader => {
-            group.transfer_leadership(None).await?;
+            transfer_leadership(group, None).await;
             group.while_leader(async |_| ()).await?;
         }
         _ => execute_shared!(group, operation),
@@ -124,10 +125,13 @@ pub(super) async fn on_leader(
 
 /// Transfers the leadership to `leader` whenever this member has it.
 pub(super) async fn return_leadership(group: Group<LatestTime>, leader: PeerId) {
-    let transfer = async |_| {
-        while group.transfer_leadership(Some(leader)).await.is_err() {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    };
+    let transfer = |_| transfer_leadership(&group, Some(leader));
     while group.while_leader(transfer).await.is_ok() {}
+}
+
+/// Repeats a transfer, which a new leader refuses until another voter has answered it.
+async fn transfer_leadership(group: &Group<LatestTime>, target: Option<PeerId>) {
+    while group.transfer_leadership(target).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
 }
