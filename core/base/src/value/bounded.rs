@@ -209,7 +209,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         let wide = f64::deserialize(self.inner)?;
         let narrow = wide as f32;
-        if f64::from(narrow) != wide && !wide.is_nan() {
+        let is_spelled = || self.shared.strict_field.is_some() && as_spelled(narrow) == wide;
+        if f64::from(narrow) != wide && !wide.is_nan() && !is_spelled() {
             return Err(Error::custom(format_args!("{wide:?} is not an exact f32")));
         }
         visitor.visit_f32(narrow)
@@ -224,6 +225,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for DepthGuard<'_, D> {
         }
         visitor.visit_borrowed_str(name)
     }
+}
+
+/// Returns the number that the shortest spelling of `value` has in JSON, such as 0.1.
+pub(super) fn as_spelled(value: f32) -> f64 {
+    let spelled = value.to_string().parse();
+    spelled.expect("a printed float can be parsed")
 }
 
 struct Unsigned;

@@ -16,13 +16,13 @@ use super::{bounded, encode, is_encoded_as};
 /// The order of maps and sequences is ignored too, because a `HashMap` or `HashSet` has a new order
 /// each time that it is decoded. `decoded` may have additional fields.
 pub fn is_lossless<T: Serialize + ?Sized>(written: &[u8], decoded: &T) -> bool {
-    retains(written, decoded, WholeFloats::Distinct)
+    retains(written, decoded, FloatEquality::Exact)
 }
 
 pub(super) fn retains<T: Serialize + ?Sized>(
     written: &[u8],
     decoded: &T,
-    floats: WholeFloats,
+    floats: FloatEquality,
 ) -> bool {
     if is_encoded_as(decoded, written) {
         return true;
@@ -34,10 +34,10 @@ pub(super) fn retains<T: Serialize + ?Sized>(
 /// Returns whether the encoded value `whole` contains all data in `part`. See [`is_lossless`].
 #[must_use]
 pub fn is_contained(part: &[u8], whole: &[u8]) -> bool {
-    has_leaves(part, whole, WholeFloats::Distinct)
+    has_leaves(part, whole, FloatEquality::Exact)
 }
 
-fn has_leaves(part: &[u8], whole: &[u8], floats: WholeFloats) -> bool {
+fn has_leaves(part: &[u8], whole: &[u8], floats: FloatEquality) -> bool {
     let (Some(part), Some(whole)) = (leaves(part, floats), leaves(whole, floats)) else {
         return false;
     };
@@ -71,7 +71,7 @@ pub(super) fn partly_ordered_fingerprint(bytes: &[u8], is_ordered: &[bool]) -> u
 }
 
 /// Returns the sorted hashes of all parts of a value, each combined with the path to that part.
-fn leaves(bytes: &[u8], floats: WholeFloats) -> Option<Vec<u64>> {
+fn leaves(bytes: &[u8], floats: FloatEquality) -> Option<Vec<u64>> {
     let mut leaves = Vec::new();
     let walk = Walk {
         leaves: Some(&mut leaves),
@@ -99,11 +99,12 @@ enum Leaf {
     Map = 8,
 }
 
-/// Whether `5.0` differs from `5`.
+/// The comparison of floats.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum WholeFloats {
-    Distinct,
-    Integers,
+pub(super) enum FloatEquality {
+    Exact,
+    /// `5` stands for `5.0`, and `0.1` for the nearest `f32`.
+    AsSpelled,
 }
 
 /// The sequences whose order is part of a hash.
@@ -144,7 +145,7 @@ struct Walk<'a> {
     /// The hash of the keys that lead to the current value.
     path: u64,
     ordered: Ordered<'a>,
-    floats: WholeFloats,
+    floats: FloatEquality,
     leaves: Option<&'a mut Vec<u64>>,
 }
 
@@ -153,7 +154,7 @@ impl<'a> Walk<'a> {
         Self {
             path: 0,
             ordered,
-            floats: WholeFloats::Distinct,
+            floats: FloatEquality::Exact,
             leaves: None,
         }
     }
@@ -213,15 +214,18 @@ impl<'de> Visitor<'de> for Walk<'_> {
         Ok(self.record(Leaf::Unsigned, value))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<u64, E> {
+    fn visit_f64<E>(self, mut value: f64) -> Result<u64, E> {
         let is_integer = || value.fract() == 0.0 && value.abs() < u64::MAX as f64;
-        if self.floats == WholeFloats::Integers && is_integer() {
+        if self.floats == FloatEquality::AsSpelled && is_integer() {
             let kind = if value < 0.0 {
                 Leaf::Negative
             } else {
                 Leaf::Unsigned
             };
             return Ok(self.record(kind, value.abs() as u64));
+        }
+        if self.floats == FloatEquality::AsSpelled && f64::from(value as f32) == value {
+            value = bounded::as_spelled(value as f32);
         }
         // The bits of a computed NaN depend on the platform.
         let bits = if value.is_nan() {

@@ -25,7 +25,7 @@ pub use self::bounded::DEPTH_MAX;
 use self::checked::Checked;
 pub use self::error::{DecodeError, EncodeError, type_name};
 pub use self::json::{opaque_json, to_json};
-use self::lossless::{WholeFloats, retains};
+use self::lossless::{FloatEquality, retains};
 pub use self::lossless::{event_fingerprint, is_contained, is_lossless, state_fingerprint};
 pub use self::order::{SequenceOrder, encode_event};
 
@@ -91,13 +91,14 @@ pub fn decode_strict<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError
     bounded::decode_strict(PhantomData, bytes).map_err(|error| DecodeError::of::<T>(&error))
 }
 
-/// Decodes a value that was converted from JSON, in which an integer can stand for a float.
+/// Decodes a value that was converted from JSON, in which `5` can stand for a float, and `0.1` for
+/// an `f32`.
 ///
 /// # Errors
 /// Fails like [`decode_strict`], and also if `T` has ignored or changed any other part.
 pub fn decode_handwritten<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let value = decode_strict(bytes)?;
-    let is_retained = retains(bytes, &value, WholeFloats::Integers);
+    let is_retained = retains(bytes, &value, FloatEquality::AsSpelled);
     is_retained.then_some(value).ok_or_else(lossy::<T>)
 }
 

@@ -27,6 +27,16 @@ fn an_unknown_field_of_a_flattened_or_tagged_type_is_rejected() {
 }
 
 #[test]
+fn an_f32_is_accepted_as_it_is_printed() {
+    let spellings = encoded(&json!([0.1, f64::from(0.1_f32), 1e20]));
+    assert_eq!(decode_handwritten(&spellings), Ok([0.1_f32, 0.1, 1e20]));
+    assert!(decode_lossless::<[f32; 3]>(&spellings).is_err());
+    for rounded in [0.123_456_789_012, 1e39] {
+        assert!(decode_handwritten::<f32>(&encoded(&rounded)).is_err());
+    }
+}
+
+#[test]
 fn an_integer_stands_for_a_float_only_if_it_is_exact() {
     let exact = encoded(&json!([5, -5, 0, 0.5]));
     assert_eq!(decode_handwritten(&exact), Ok([5.0, -5.0, 0.0, 0.5]));
