@@ -189,7 +189,12 @@ impl Journal {
             ErrorKind::AlreadyExists => explained(self.has_rival(call)),
             ErrorKind::Incompatible if handle.is_some_and(is_mistyped) => Ok(None),
             ErrorKind::Incompatible if self.has_awaited_release(call) => {
-                self.excuse_outage(call.period).map(Some).ok_or(())
+                // `transact` documents that a new release requires every durable voter.
+                if self.setup.is_durable && self.is_disturbed(call.period) {
+                    Ok(Some(super::excuses::FAILOVER))
+                } else {
+                    self.check_unavailability(call, call.period)
+                }
             }
             ErrorKind::LimitExceeded if call.method == Method::Write => {
                 let has_small_disk = self.setup.has_small_disks || self.setup.tiny_disk.is_some();

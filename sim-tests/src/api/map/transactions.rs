@@ -345,8 +345,7 @@ impl Journal {
     }
 
     /// Returns whether `call` is a transaction with a range whose group has not raised its release.
-    /// `transact` documents that this requires all durable voters, and not only a majority.
     pub(in crate::api) fn has_awaited_release(&self, call: &CallRecord) -> bool {
-        self.setup.is_durable && self.failure_of(call) == Some(TransactionFailure::RulesTooOld)
+        self.failure_of(call) == Some(TransactionFailure::RulesTooOld)
     }
 }
