@@ -397,6 +397,7 @@ mutants! {
     ReadyOnProbation: "a member is not ready while its promotion is delayed",
     ReserveIgnored: "commands that add data do not use the reserve of the disk",
     HeadroomIgnored: "a node keeps space for the next snapshot of its largest group",
+    FailedFileSyncForgotten: "no sync of an application's file succeeds after one has failed",
     FilesUseHeadroom: "an application's files leave space for the node's next snapshot",
     RunningFileWritesIgnored: "concurrent writes to files together leave the node's space free",
     CancelledFileChangeOvertaken: "a cancelled change of a file precedes all later operations",

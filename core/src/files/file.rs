@@ -1,8 +1,10 @@
 //! The public handle of an open file.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
+use smalti_base::mutant;
+use smalti_base::sync::IgnorePoison;
 use smalti_base::text::escape_within;
 
 use super::directory::{FileDirectory, read_at};
@@ -35,12 +37,18 @@ pub struct File {
     /// The name with which the file was opened, for errors.
     name: Arc<str>,
     file: Arc<dyn DiskFile>,
+    /// The kind of the error of a failed sync. The lock is held during each sync.
+    sync_failure: Arc<Mutex<Option<io::ErrorKind>>>,
 }
 
 impl File {
     pub(super) fn new(queue: Arc<FileQueue>, name: &str, file: Arc<dyn DiskFile>) -> Self {
-        let name = name.into();
-        Self { queue, name, file }
+        Self {
+            queue,
+            name: name.into(),
+            file,
+            sync_failure: Arc::default(),
+        }
     }
 
     /// Returns the `len` bytes that start at `offset`, or fewer if the file ends before.
@@ -104,9 +112,20 @@ impl File {
     ///
     /// # Errors
     /// Fails if the disk has failed. The writes since the last sync may then never reach the disk,
-    /// although reads return them and another sync succeeds. Write them again, or remove the file.
+    /// although reads return them. All later syncs of this handle and its clones therefore fail
+    /// too. Open the file again and repeat those writes, or remove the file. A handle that was
+    /// opened separately does not learn of the failure, so tasks that share a file use clones.
     pub async fn sync(&self) -> io::Result<()> {
-        let sync = |_: &FileDirectory, file: &dyn DiskFile| file.sync();
+        let failure = self.sync_failure.clone();
+        let sync = move |_: &FileDirectory, file: &dyn DiskFile| {
+            let mut failure = failure.lock().ignore_poison();
+            // Safety: the OS reports a failure once, although the writes of other tasks are lost.
+            if let Some(kind) = failure.filter(|_| !mutant!(FailedFileSyncForgotten)) {
+                let cause = "an earlier sync has failed; open the file and write the data again";
+                return Err(io::Error::new(kind, cause));
+            }
+            file.sync().inspect_err(|it| *failure = Some(it.kind()))
+        };
         self.run("sync", FileEffect::Observes, sync).await
     }
 

@@ -420,6 +420,7 @@ const fn scenario_of(mutant: Mutant) -> Option<&'static str> {
         // Simulated hosts have distinct names.
         | Mutant::DefaultNameOmitsAddress
         // No campaign has an application that writes files.
+        | Mutant::FailedFileSyncForgotten
         | Mutant::FilesUseHeadroom
         | Mutant::RunningFileWritesIgnored
         | Mutant::CancelledFileChangeOvertaken

@@ -302,6 +302,37 @@ fn a_failed_write_of_a_whole_file_retains_the_old_contents() {
     });
 }
 
+fn assert_failed_sync_fails_the_later_ones((): ()) {
+    run(1, async |boot| {
+        let journal = boot.files.create("journal").await?;
+        let other_task = journal.clone();
+        other_task.append("record").await?;
+        boot.control.fail_sync(NODE);
+        sleep(SECOND / 10).await;
+        assert!(journal.sync().await.is_err());
+        assert!(other_task.sync().await.is_err(), "a lost write is synced");
+
+        let reopened = boot.files.open_or_create("journal").await?;
+        reopened.write_at(0, "record").await?;
+        Ok(reopened.sync().await?)
+    });
+}
+
+#[test]
+fn a_failed_sync_of_a_file_is_reported_to_all_its_clones() {
+    let test: fn(()) = assert_failed_sync_fails_the_later_ones;
+    test(());
+    assert_noticed(
+        &[(
+            Mutant::FailedFileSyncForgotten,
+            test,
+            "a lost write is synced",
+        )],
+        |mutant| Mutant::enable_on_thread(Some(mutant)),
+    );
+    Mutant::enable_on_thread(None);
+}
+
 #[test]
 fn a_full_disk_rejects_only_the_operations_that_need_space() {
     run(1, async |boot| {
