@@ -179,6 +179,9 @@ pub(crate) enum Command {
     /// credentials of `smalti get`, and the write key if the collection has one. It prints the
     /// version of the collection after the write.
     ///
+    /// Without KEY, the command loads JSON lines from standard input, as `smalti get` prints them.
+    /// A load stops at the first line that fails, and reports which lines are stored.
+    ///
     /// Example: smalti put map:prices bread 310 -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
     Put {
@@ -188,7 +191,7 @@ pub(crate) enum Command {
 
         /// The key of a map, the item of a set, or the value of a cell
         #[arg(value_name = "KEY")]
-        first: String,
+        first: Option<String>,
 
         /// The value, if the collection is a map
         #[arg(value_name = "VALUE")]
@@ -246,6 +249,10 @@ pub(crate) enum Command {
     /// A member rejects a message that its type cannot decode. A member that only hosts the log has
     /// no type and accepts every message, even one at which the consumers stop.
     ///
+    /// Without MESSAGE, the command loads JSON lines from standard input, as `smalti log read`
+    /// prints them. It stops at the first line that fails, and reports which lines are stored. The
+    /// key of a line takes precedence over --message-key.
+    ///
     /// Example: smalti append log:orders '{"item":"bread"}' -n market -b "$NODE"
     #[command(allow_negative_numbers = true)]
     Append {
@@ -254,14 +261,14 @@ pub(crate) enum Command {
         name: String,
 
         /// The message as JSON or as a plain string, or - for standard input
-        message: String,
+        message: Option<String>,
 
         /// Order the message after the earlier ones with this key in consumer groups
         #[arg(long, env = "SMALTI_MESSAGE_KEY", value_name = "KEY")]
         message_key: Option<String>,
 
         /// Append nothing if the log has seen this id recently, by default within 2 minutes
-        #[arg(long, value_name = "ID")]
+        #[arg(long, value_name = "ID", requires = "message")]
         message_id: Option<String>,
 
         #[command(flatten)]

@@ -11,6 +11,7 @@ mod inspect;
 mod log;
 mod node;
 mod observer;
+mod progress;
 mod secret;
 mod settings;
 mod ticket;

@@ -11,8 +11,9 @@ use serde_json::Value;
 use smalti::Consistency;
 use smalti::groups::Gateway;
 use smalti::logs::{Log, LogError};
+use smalti::primitives::Bytes;
 use smalti::streams::{Consumer, ConsumerEvent, Meta, Start};
-use smalti_core::internal::raw::{self, EncodedMessage};
+use smalti_core::internal::raw::{self, EncodedMessage, split_key};
 
 use super::json::to_json;
 use super::output::{note, until_closed};
@@ -173,7 +174,9 @@ pub(crate) async fn read(
     let printed = observe_members(arguments.observer, key, &name, async |observer| {
         let gateway = connect(observer, &name, &credentials, Consistency::Strong).await?;
         let has_filter = selection.message_key.is_some() || selection.prefix.is_some();
-        let offsets = match GroupContents::of(observer, &gateway) {
+        let contents = GroupContents::of(observer, &gateway);
+        let is_log = matches!(contents, GroupContents::Log(_));
+        let offsets = match contents {
             GroupContents::Log(log) => log.offsets().await.map_err(failed)?,
             GroupContents::StateMachine(_) if has_filter => {
                 return Err(failed(format_args!(
@@ -198,11 +201,11 @@ pub(crate) async fn read(
                 first..offsets.start
             ));
         }
-        let builder = raw::outputs::<EncodedMessage>(observer.network(), &gateway);
-        let builder = match (&selection.message_key, &selection.prefix) {
-            (Some(key), _) => builder.with_key(key),
-            (None, Some(prefix)) => builder.with_key_prefix(prefix),
-            (None, None) => builder,
+        let builder = raw::outputs_with_keys(observer.network(), &gateway);
+        // A member that filters removes the keys, so only a known key can be left to it.
+        let builder = match &selection.message_key {
+            Some(key) => builder.with_key(key),
+            None => builder,
         };
         let consumer = builder
             .start(Start::Offset(first.max(offsets.start)))
@@ -214,16 +217,43 @@ pub(crate) async fn read(
             offsets.end
         };
         let count = selection.count.unwrap_or(u64::MAX);
-        until_closed(print_messages(consumer, end, count)).await
+        let line = |offset, event: &[u8]| {
+            let (key, value) = if is_log {
+                split_key(event)
+            } else {
+                (None, event)
+            };
+            let key = key.or(selection.message_key.as_deref().map(str::as_bytes));
+            let has_prefix = |prefix: &str| key.is_some_and(|it| it.starts_with(prefix.as_bytes()));
+            selection.prefix.as_deref().is_none_or(has_prefix).then(|| {
+                Line::default()
+                    .with("offset", Some::<u64>(offset))
+                    .with("key", key.map(key_json))
+                    .with("value", Some(to_json(value)))
+            })
+        };
+        until_closed(print_messages(consumer, end, count, line)).await
     });
     finish(printed.await, selection.follow)
 }
 
-/// Prints at most `remaining` messages whose offsets are below `end`.
+/// Returns the JSON of a message's key, which is a string if the key is text.
+fn key_json(key: &[u8]) -> String {
+    let bytes = |_| Untyped::Bytes(Bytes::copy_from_slice(key));
+    to_json(
+        &str::from_utf8(key)
+            .map_or_else(bytes, Untyped::from)
+            .encode(),
+    )
+}
+
+/// Prints at most `remaining` messages whose offsets are below `end`. `line` formats a message, or
+/// returns `None` to skip it.
 async fn print_messages(
     mut consumer: Consumer<EncodedMessage>,
     end: u64,
     mut remaining: u64,
+    line: impl Fn(u64, &[u8]) -> Option<Line>,
 ) -> Result<bool, Failure> {
     let mut events = consumer.events();
     while remaining > 0 {
@@ -242,9 +272,10 @@ async fn print_messages(
             },
             message = recv_before(&mut consumer, end) => {
                 let Some((EncodedMessage(value), meta)) = message? else { break };
-                let line = Line::default().with("offset", Some(meta.sequence));
-                line.with("value", Some(to_json(&value))).print()?;
-                remaining -= 1;
+                if let Some(line) = line(meta.sequence, &value) {
+                    line.print()?;
+                    remaining -= 1;
+                }
             },
         }
     }

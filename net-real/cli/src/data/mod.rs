@@ -3,6 +3,7 @@
 mod collection;
 pub(crate) mod element;
 pub(crate) mod json;
+mod load;
 pub(crate) mod log;
 pub(crate) mod machine;
 mod operand;

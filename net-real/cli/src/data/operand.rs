@@ -9,10 +9,11 @@ use super::json::from_json;
 use super::untyped::Untyped;
 use crate::Failure;
 
-/// The maximum size of standard input, which suffices for the JSON of the largest command.
-const INPUT_MIB_MAX: usize = 64;
+/// The maximum size of an operand or a line on standard input, in bytes. It suffices for the JSON
+/// of the largest command.
+pub(super) const INPUT_LEN_MAX: usize = 64 << 20;
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
+pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// The start and the end of each kind of text that often precedes JSON in a file.
 const PREAMBLES: [(&str, &str); 3] = [("//", "\n"), ("/*", "*/"), ("```", "\n")];
@@ -46,6 +47,12 @@ impl Operand {
         let text = text.trim_start_matches(BYTE_ORDER_MARK);
         let json = match from_json(text) {
             Ok(json) => Some(json),
+            Err(error) if is_json_lines(text) => {
+                return Err(format!(
+                    "{error}; `put` and `append` load JSON lines if they have only a name as their \
+                     argument"
+                ));
+            }
             // Damaged JSON that is stored as a string would stop the consumers of a log.
             Err(error) if resembles_json(text) => {
                 return Err(format!(
@@ -85,29 +92,37 @@ fn resembles_json(text: &str) -> bool {
     text.starts_with('"') || rest.trim_start_matches('\'').starts_with(['{', '['])
 }
 
+/// Returns whether `text`, which is not JSON, has a whole object as its first line.
+fn is_json_lines(text: &str) -> bool {
+    let first = text.split_once('\n').map(|(first, _)| first);
+    first.is_some_and(|it| it.starts_with('{') && from_json(it).is_ok())
+}
+
 /// Returns whether a character is invisible, like those in text that is copied from a web page.
-fn is_blank(char: char) -> bool {
+pub(super) fn is_blank(char: char) -> bool {
     char.is_whitespace() || matches!(char, '\u{200b}'..='\u{200f}' | '\u{2060}' | BYTE_ORDER_MARK)
+}
+
+/// Checks the size and the encoding of `bytes` from standard input.
+pub(super) fn as_text(bytes: &[u8]) -> Result<&str, &'static str> {
+    if bytes.len() > INPUT_LEN_MAX {
+        return Err("the input exceeds the maximum of 64 MiB");
+    }
+    // UTF-16 without a byte order mark can be valid UTF-8, but it then has zero bytes.
+    let text = str::from_utf8(bytes).ok().filter(|it| !it.contains('\0'));
+    text.ok_or(
+        "the input is not UTF-8 text; convert UTF-16 and other encodings, and write binary data \
+         as {\"$bytes\":\"BASE64\"}",
+    )
 }
 
 /// Returns all of `input` without its final line ending.
 fn read_text(input: impl Read) -> Result<String, String> {
     let refused = |reason: &str| format!("cannot be read from standard input: {reason}");
-    let len_max = INPUT_MIB_MAX << 20;
     let mut bytes = Vec::new();
-    let read = input.take(len_max as u64 + 1).read_to_end(&mut bytes);
-    if read.map_err(|error| refused(&error.to_string()))? > len_max {
-        let reason = format!("the input exceeds the maximum of {INPUT_MIB_MAX} MiB");
-        return Err(refused(&reason));
-    }
-    // UTF-16 without a byte order mark can be valid UTF-8, but it then has zero bytes.
-    let text = str::from_utf8(&bytes).ok().filter(|it| !it.contains('\0'));
-    let text = text.ok_or_else(|| {
-        refused(
-            "the input is not UTF-8 text; convert UTF-16 and other encodings, and write binary \
-             data as {\"$bytes\":\"BASE64\"}",
-        )
-    })?;
+    let read = input.take(INPUT_LEN_MAX as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|error| refused(&error.to_string()))?;
+    let text = as_text(&bytes).map_err(refused)?;
     // An earlier command of the pipeline has probably failed.
     if text.chars().all(is_blank) {
         return Err(refused(

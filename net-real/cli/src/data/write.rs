@@ -11,7 +11,7 @@ use smalti_core::internal::raw::{CollectionKind, RawClient};
 use super::element::{RangeArguments, find_key};
 use super::operand::Operand;
 use super::untyped::Untyped;
-use super::{Line, collection, failed, source};
+use super::{Line, collection, failed, load, source};
 use crate::Failure;
 use crate::args::ObserverArguments;
 use crate::group::{
@@ -60,15 +60,22 @@ pub(super) fn read_only() -> Failure {
     Failure::Impossible("writing requires the write key; pass it with --write-key-file".to_owned())
 }
 
-fn explain(error: WriteError<()>) -> Failure {
+pub(super) fn explain(error: WriteError<()>) -> Failure {
     match error {
         WriteError::Command(error) if matches!(*error, CommandError::ReadOnly(_)) => read_only(),
         error => failed(error),
     }
 }
 
+pub(super) fn explain_append(error: LogError) -> Failure {
+    match error {
+        LogError::Command(CommandError::ReadOnly(())) => read_only(),
+        error => failed(error),
+    }
+}
+
 /// Returns whether the gateway has rejected a write because it cannot decode it.
-fn is_mistyped(error: &WriteError<()>) -> bool {
+pub(super) fn is_mistyped(error: &WriteError<()>) -> bool {
     matches!(error, WriteError::Command(it) if matches!(**it, CommandError::Unencodable { .. }))
 }
 
@@ -77,6 +84,13 @@ fn wrong_arguments(client: &RawClient, name: &str, [map, set, cell]: [&str; 3]) 
         CollectionKind::Map => format!("'{name}' is a map; pass {map}"),
         CollectionKind::Set => format!("'{name}' is a set; pass {set}"),
         CollectionKind::Cell => format!("'{name}' is a cell; pass {cell}"),
+        _ => return unwritable(client, name),
+    })
+}
+
+/// Returns the failure of a write to a collection that is not a map, a set or a cell.
+pub(super) fn unwritable(client: &RawClient, name: &str) -> Failure {
+    Failure::Impossible(match client.kind() {
         CollectionKind::Leases => {
             format!("'{name}' is a set of leases; use `smalti revoke` to free a key")
         }
@@ -86,19 +100,27 @@ fn wrong_arguments(client: &RawClient, name: &str, [map, set, cell]: [&str; 3]) 
     })
 }
 
-/// Sets a key of a map, inserts an item into a set, or sets the value of a cell.
+/// Sets a key of a map, inserts an item into a set, or sets the value of a cell. Without an
+/// operand, loads standard input.
 pub(crate) async fn put(
     name: &str,
     arguments: WriteArguments,
-    first: String,
+    first: Option<String>,
     second: Option<String>,
 ) -> Result<bool, Failure> {
+    let Some(first) = first else {
+        return load::put(name, arguments).await;
+    };
     let first = Operand::read(if second.is_some() { "key" } else { "value" }, &first)?;
     let second = second.map(|it| Operand::read("value", &it)).transpose()?;
     run(name, arguments, async |observer, gateway| {
         let client = collection(observer, name, &gateway)?;
         let key = find_key(&client, name, &first);
-        let expected = ["a key and a value", "one item", "one value"];
+        let expected = [
+            "a key and a value, or neither to load JSON lines",
+            "one item",
+            "one value",
+        ];
         let (key, value) = match (client.kind(), &second) {
             (CollectionKind::Map, Some(value)) => (Some(key.await?), Some(value)),
             (CollectionKind::Set, None) => (Some(key.await?), None),
@@ -204,14 +226,17 @@ const fn is_mistyped_message(result: &Result<Appended, LogError>) -> bool {
     )
 }
 
-/// Appends one message to a log.
+/// Appends one message to a log. Without a message, loads standard input.
 pub(crate) async fn append(
     name: &str,
     arguments: WriteArguments,
-    message: String,
+    message: Option<String>,
     key: Option<String>,
     id: Option<String>,
 ) -> Result<bool, Failure> {
+    let Some(message) = message else {
+        return load::append(name, arguments, key).await;
+    };
     let encodings = Operand::read("message", &message)?.encodings();
     let likeliest = decode(&encodings[0]).map_err(failed)?;
     let string = encodings
@@ -230,15 +255,10 @@ pub(crate) async fn append(
                 appended = as_string;
             }
         }
-        match appended {
-            Ok(appended) => {
-                let is_duplicate = id.map(|_| matches!(appended, Appended::Duplicate(_)));
-                let line = Line::default().with("offset", appended.offset());
-                Ok(line.with("duplicate", is_duplicate))
-            }
-            Err(LogError::Command(CommandError::ReadOnly(()))) => Err(read_only()),
-            Err(error) => Err(failed(error)),
-        }
+        let appended = appended.map_err(explain_append)?;
+        let is_duplicate = id.map(|_| matches!(appended, Appended::Duplicate(_)));
+        let line = Line::default().with("offset", appended.offset());
+        Ok(line.with("duplicate", is_duplicate))
     })
     .await
 }

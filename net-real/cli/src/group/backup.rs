@@ -14,13 +14,13 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use super::archive::Marker;
 use super::credentials::{Credentials, explain};
 use super::plan::{find, leader};
-use super::progress::Progress;
 use super::selector::{Selector, argument};
 use super::target::Target;
 use super::{OPERATION_TIMEOUT, POLL_INTERVAL, UNCHECKED_TICKETS, print_line};
 use crate::Failure;
 use crate::data::output::note;
 use crate::observer::{Claim, Observer};
+use crate::progress::Progress;
 
 /// The options of a backup or a restore.
 #[derive(Clone, Copy)]
@@ -326,11 +326,11 @@ async fn write_one(
 ) -> Result<Result<u64, smalti::Error>, Failure> {
     let start = file.map(|mut file| file.stream_position());
     let start = start.transpose().map_err(unwritable)?;
-    let mut progress = Progress::new("received");
+    let mut progress = Progress::new("MiB received");
     let mut len = 0;
     let received = &mut len;
-    let update = move |bytes| {
-        progress.update(bytes);
+    let update = move |bytes: u64| {
+        progress.update(bytes >> 20);
         *received = bytes;
     };
     let admin = observer.network().admin();

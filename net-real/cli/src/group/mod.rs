@@ -9,7 +9,6 @@ mod credentials;
 mod forget;
 mod log;
 mod plan;
-mod progress;
 mod restore;
 mod selector;
 mod target;

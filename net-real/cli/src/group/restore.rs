@@ -19,7 +19,6 @@ use super::backup::{BackupOptions, check_tickets, create_private, messages_of};
 use super::credentials::explain;
 use super::log::active_member;
 use super::plan::{candidate, find, leader};
-use super::progress::Progress;
 use super::selector::{argument, is_shell_word};
 use super::target::Target;
 use super::{confirm, print_line};
@@ -27,6 +26,7 @@ use crate::Failure;
 use crate::data::output::note;
 use crate::inspect::table::human_duration;
 use crate::observer::{Claim, Group, Observer};
+use crate::progress::Progress;
 
 const OMITTED_EVENTS: &str = "warning: a node wrote this backup before it replaced its state, so \
                               it contains no log messages or emitted events";
@@ -369,8 +369,8 @@ async fn send(
     }: &Destination,
     backup: Backup<'_>,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::new("sent");
-    let update = move |bytes| progress.update(bytes);
+    let mut progress = Progress::new("MiB sent");
+    let update = move |bytes: u64| progress.update(bytes >> 20);
     let restored =
         observer
             .network()

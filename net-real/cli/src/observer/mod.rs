@@ -9,6 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -65,6 +66,8 @@ pub(crate) struct Observer {
     /// The peer through which this node has joined the network.
     bootstrap_peer: PeerId,
     latest: InspectionRound,
+    /// Whether the task handles the first signal.
+    defers_interruption: Arc<AtomicBool>,
 }
 
 /// A peer's unauthenticated report that it is a member of a group.
@@ -174,13 +177,22 @@ async fn run<R>(
         .build_on(runtime.clone())
         .await
         .map_err(Failure::Start)?;
+    let is_deferred = Arc::new(AtomicBool::new(false));
     let running = async {
-        let mut observer = Observer::join(network.clone(), runtime, &arguments, group).await?;
+        let joining = Observer::join(network.clone(), runtime, &arguments, group, &is_deferred);
+        let mut observer = joining.await?;
         task(&mut observer).await
+    };
+    let interrupted = async {
+        interruption.await;
+        if is_deferred.load(Ordering::Relaxed) {
+            signals::interruption().map_err(Failure::Signals)?.await;
+        }
+        Err::<R, _>(Failure::Interrupted)
     };
     let result = smalti::select! {
         result = running => result,
-        () = interruption => Err(Failure::Interrupted),
+        result = interrupted => result,
     };
     network.shutdown().await;
     result
@@ -193,6 +205,7 @@ impl Observer {
         runtime: Arc<QuicRuntime>,
         arguments: &ObserverArguments,
         group: Option<&str>,
+        defers_interruption: &Arc<AtomicBool>,
     ) -> Result<Self, Failure> {
         let deadline = runtime.now() + arguments.timeout;
         let bootstrap_peer = join(&network, &runtime, deadline, arguments).await?;
@@ -218,7 +231,16 @@ impl Observer {
             has_settled,
             bootstrap_peer,
             latest,
+            defers_interruption: defers_interruption.clone(),
         })
+    }
+
+    /// Returns a future that waits for the next signal, after which the task must end. Only a
+    /// second signal then cancels the task.
+    pub(crate) fn defer_interruption(&self) -> Result<impl Future<Output = ()> + use<>, Failure> {
+        let interruption = signals::interruption().map_err(Failure::Signals)?;
+        self.defers_interruption.store(true, Ordering::Relaxed);
+        Ok(interruption)
     }
 
     /// Returns the status of the network. Rates are measured since the previous inspection, or

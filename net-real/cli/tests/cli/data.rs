@@ -292,7 +292,10 @@ async fn append_prints_the_offset() {
     // The command ends although its filter skips the last message.
     for filter in ["--message-key alice", "--prefix al"] {
         let read = printed(&node, &format!("log read sales {filter}")).await;
-        assert_eq!(read, json!({"offset": 1, "value": "refund"}));
+        assert_eq!(
+            read,
+            json!({"offset": 1, "key": "alice", "value": "refund"})
+        );
     }
     assert_eq!(
         printed(&node, "append log:sales 7").await,

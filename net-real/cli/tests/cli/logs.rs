@@ -41,10 +41,13 @@ async fn operate(node: &Network, arguments: &str) -> Result<String, String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_is_read_and_its_retention_is_changed() {
     let (node, log) = start().await;
-    let last_two = "{\"offset\":2,\"value\":\"c\"}\n{\"offset\":3,\"value\":\"d\"}\n";
+    let last_two = concat!(
+        "{\"offset\":2,\"key\":\"c\",\"value\":\"c\"}\n",
+        "{\"offset\":3,\"key\":\"d\",\"value\":\"d\"}\n",
+    );
     assert_eq!(output(&node, "log read orders --last 2").await, last_two);
     let second = output(&node, "log read orders --from 1 --count 1").await;
-    assert_eq!(second, "{\"offset\":1,\"value\":\"b\"}\n");
+    assert_eq!(second, "{\"offset\":1,\"key\":\"b\",\"value\":\"b\"}\n");
     fails(&node, "log read orders --from 9", "only the offsets 0..4").await;
     fails(&node, "get orders", "is a log; use `smalti log read`").await;
     let _map = Map::<u8, u8>::builder(&node, "stock")

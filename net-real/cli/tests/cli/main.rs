@@ -7,6 +7,7 @@ mod dashboard;
 mod data;
 mod flood;
 mod leaks;
+mod load;
 mod logs;
 mod machines;
 mod peers;

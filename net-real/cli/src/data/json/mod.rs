@@ -62,6 +62,14 @@ pub(super) enum JsonError {
     },
 }
 
+impl JsonError {
+    /// Returns the error for `text`, which the parser has rejected.
+    pub(super) fn syntax(text: &str, error: serde_json::Error) -> Self {
+        let found = offending_char(text, &error);
+        Self::Syntax { error, found }
+    }
+}
+
 /// Returns an encoded value as one line of printable JSON. The bytes may be untrusted.
 pub(crate) fn to_json(encoded: &[u8]) -> String {
     let json = match decode(encoded).map(tag) {
@@ -76,10 +84,7 @@ pub(crate) fn to_json(encoded: &[u8]) -> String {
 
 /// Returns the encoding of the value that `text` stands for.
 pub(super) fn from_json(text: &str) -> Result<Bytes, JsonError> {
-    let json = serde_json::from_str(text).map_err(|error| JsonError::Syntax {
-        found: offending_char(text, &error),
-        error,
-    })?;
+    let json = serde_json::from_str(text).map_err(|error| JsonError::syntax(text, error))?;
     if has_wide_integer(text) {
         return Err(JsonError::WideInteger);
     }

@@ -10,25 +10,26 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A progress line on standard error.
-pub(super) struct Progress {
-    verb: &'static str,
+pub(crate) struct Progress {
+    /// The text after the number, such as "MiB sent".
+    label: &'static str,
     printed_at: Instant,
     has_printed: bool,
     is_terminal: bool,
 }
 
 impl Progress {
-    pub(super) fn new(verb: &'static str) -> Self {
+    pub(crate) fn new(label: &'static str) -> Self {
         Self {
-            verb,
+            label,
             printed_at: Instant::now(),
             has_printed: false,
             is_terminal: stderr().is_terminal(),
         }
     }
 
-    /// Reports that `bytes` bytes have been transferred in total.
-    pub(super) fn update(&mut self, bytes: u64) {
+    /// Reports that the transfer has reached `total`.
+    pub(crate) fn update(&mut self, total: u64) {
         let (interval, start, end) = if self.is_terminal {
             (UPDATE_INTERVAL, "\r", "")
         } else {
@@ -38,7 +39,7 @@ impl Progress {
             self.printed_at = Instant::now();
             self.has_printed = true;
             // If standard error is closed, progress is not needed.
-            let _ = write!(stderr(), "{start}{} MiB {}{end}", bytes >> 20, self.verb);
+            let _ = write!(stderr(), "{start}{total} {}{end}", self.label);
         }
     }
 }
