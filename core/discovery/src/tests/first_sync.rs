@@ -52,7 +52,7 @@ fn a_sync_with_a_newcomer_waits_for_the_sync_with_an_older_node() {
     assert_noticed(
         &[(
             Mutant::NewcomerTrusted,
-            |config| assert_lists_old_nodes(1, config),
+            |config| assert_lists_old_nodes(4, config),
             "a synced catalog lists the older nodes",
         )],
         |mutant| Config {
