@@ -64,10 +64,7 @@ fn a_failure_shrinks_to_a_few_api_calls() {
         .filter(|line| line.starts_with("step "))
         .collect();
     let is_batch = |step: &str| step.contains("].commit(") || step.contains("].transact(");
-    assert!(
-        matches!(steps[..], [step] if is_batch(step)),
-        "{lines:#?}"
-    );
+    assert!(matches!(steps[..], [step] if is_batch(step)), "{lines:#?}");
 
     let saved = lines.last().and_then(|line| line.strip_prefix("as JSON: "));
     let world: World = serde_json::from_str(saved.unwrap()).unwrap();
