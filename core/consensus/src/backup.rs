@@ -82,7 +82,7 @@ pub enum RestoreOutcome {
 impl RestoreStep {
     /// The step before which the leader raises the group to [`ERASING_RELEASE`], if it can.
     ///
-    /// It is an empty first part, because that has the same effect and output in every release.
+    /// The step is an empty first part, which has the same effect and output in every release.
     pub const RAISE_RELEASE: Self = Self::Part {
         after: 0,
         bytes: Bytes::new(),
